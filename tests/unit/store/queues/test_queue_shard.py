@@ -265,4 +265,4 @@ def test_an_empty_queue_takes_the_memory_that_is_counted_for_it() -> None:
     finally:
         tracemalloc.stop()
     assert size_bytes / count == pytest.approx(SHARD_BYTES + GROUP_BYTES, rel=0.15)
-    assert queue.footprint.pinned_bytes / count == pytest.approx(1_500, rel=0.15)
+    assert queue.footprint.pinned_bytes == pytest.approx(size_bytes, rel=0.15)
