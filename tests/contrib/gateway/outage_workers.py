@@ -27,6 +27,11 @@ def send(start, stop):
 """
 
 
+def _environment(folder):
+    """With the compiled wheel, Python does not import from the current directory."""
+    return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(folder)]))}
+
+
 class Workers:
     def __init__(self, stack: ExitStack, port: int, folder: Path):
         self._stack, self._url, self._folder, self.processes = stack, f"redis://127.0.0.1:{port}", folder, {}
@@ -42,13 +47,18 @@ class Workers:
             (self._folder / kind).touch()
             with (self._folder / f"{kind}.log").open("w") as log:
                 self.processes[kind] = subprocess.Popen(
-                    [sys.executable, "-m", *command.split()], cwd=self._folder, stdout=log, stderr=log, process_group=0
+                    [sys.executable, "-m", *command.split()],
+                    cwd=self._folder,
+                    env=_environment(self._folder),
+                    stdout=log,
+                    stderr=log,
+                    process_group=0,
                 )
             self._stack.callback(_kill, self.processes[kind])
 
     def send(self, start, stop):
         command = [sys.executable, "-c", f"import tasks; tasks.send({start}, {stop})"]
-        subprocess.run(command, cwd=self._folder, check=True, timeout=120)
+        subprocess.run(command, cwd=self._folder, env=_environment(self._folder), check=True, timeout=120)
 
     def done(self):
         """Return the numbers of the jobs that have run, by kind."""
