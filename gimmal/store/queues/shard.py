@@ -151,6 +151,12 @@ class Shard:
         """
         return lost + 1 >= self.settings.max_lost_consumers
 
+    def mark_used(self, until_ms: int) -> bool:
+        """Let the shard count as used up to a time, for later leaders. Return whether it has an `idle_ttl`."""
+        if self.settings.idle_ttl_ms:
+            self.used_until_ms = min(max(self.used_until_ms, until_ms), limits.INTEGER_MAX)
+        return bool(self.settings.idle_ttl_ms)
+
     def configure(self, settings: Settings, now_ms: int, deleted: Deleted) -> None:
         """Change the settings. A new retention begins with the next message."""
         self.replace_settings(settings)

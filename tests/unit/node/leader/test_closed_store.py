@@ -2,25 +2,48 @@
 
 from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.stored_node import StoredNode
 
 
+def reopen(node, after_s):
+    node.stop()
+    node.seconds += after_s
+    node.boot()
+    node.core.data.closed_store = ClosedStore(lambda client: True, is_first_node=True)
+    node.restore()
+
+
+def wait_for_lease(node):
+    while node.core.control.lease_until() <= node.seconds or node.core.data.table is None:
+        node.wait(0.1)
+
+
 def test_a_read_that_has_waited_for_a_slow_disk_does_not_see_an_idle_queue() -> None:
     node, shard = StoredNode(), b"{orders/0}"
     node.ask((queue_commands.DECLARE, shard, given_of(idle_ttl=2_000)))
     node.wait(0.1)
-    node.stop()
-    node.seconds += 60.0
-    node.boot()
-    node.core.data.closed_store = ClosedStore(lambda client: True, is_first_node=True)
-    node.restore()
+    reopen(node, after_s=60.0)
     node.is_stalled = True
-    while node.core.control.lease_until() <= node.seconds or node.core.data.table is None:
-        node.wait(0.1)
+    wait_for_lease(node)
     assert node.ask((QUEUE_STATS, shard, b"default")) == "nothing"
     node.is_stalled = False
     node.wait(0.1)
     assert node.answers[node.asked] == Refusal.NO_QUEUE
+
+
+def test_the_idle_time_counts_although_the_node_ends_right_after_a_stall() -> None:
+    node, shard = StoredNode(), b"{orders/0}"
+    node.is_stalled = True
+    assert node.ask((CHOOSE, shard, given_of(idle_ttl=2_000), True, tuple(Chooser()))) == "nothing"
+    node.seconds += 5.0  # its lease ends meanwhile, so it cannot log the use
+    node.is_stalled = False
+    node.use_log()
+    node.turn()
+    assert node.asked in node.answers
+    reopen(node, after_s=60.0)
+    wait_for_lease(node)
+    assert node.ask((QUEUE_STATS, shard, b"default")) == Refusal.NO_QUEUE
