@@ -1,6 +1,7 @@
 """Makes a backup one instant: pauses the writes, freezes all partitions, resumes, and only then reads the states.
 
-`gimmal.store.backups` has the commands, and `docs/internals/backups.md` says why that is enough.
+`gimmal.store.backups` has the commands.
+`docs/internals/decisions-data.md#consistent-backups` says why that is enough.
 """
 
 from collections.abc import Callable, Sequence
