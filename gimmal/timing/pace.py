@@ -14,7 +14,7 @@ Three more rules keep the work from falling behind for good:
   not rest, but still waits until a step is complete.
 
 Work is counted in *items*. An item is about as much work as handling one small key.
-`docs/explanation/background-work.md` lists all kinds of work, with their steps and when they hurry.
+`docs/explanation/background-work.md` lists all kinds of work, and says when they hurry.
 """
 
 from math import inf

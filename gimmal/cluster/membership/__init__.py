@@ -1,6 +1,6 @@
 """Membership and failure detection: SWIM with the Lifeguard extensions, without I/O.
 
-Start with `machine`, the protocol of one node; `docs/internals/membership.md` explains and measures it. `parameters`
+Start with `machine`, the protocol of one node; `docs/internals/membership.md` has its measurements. `parameters`
 has the timeouts. `prober` sends pings and measures the health of this node, `suspicion` times accusations, and
 `dissemination` spreads `rumor`s by gossip.
 """

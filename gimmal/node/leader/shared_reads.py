@@ -1,7 +1,7 @@
 """The node's side of a read cache in shared memory, from which the clients of `gimmal.open` read without a request.
 
 One rule keeps their reads linearizable: a key is in shared memory only while this node would answer a GET of it at
-once, and with that record. `docs/internals/local-reads.md` explains the protocol.
+once, and with that record. `docs/internals/local-reads.md` has the rules for failures.
 
 - The node removes the keys of a committed write from shared memory before any reply leaves. It also removes those that
   a PREPARE locks, because a GET waits for a locked key.
