@@ -32,6 +32,8 @@ BLOCKS_MAX: Final = limits.ENDINGS_MAX // BLOCK_LENGTH
 BLOCK_BYTES: Final = 200
 """Memory of a block of `Endings`. It is less than a settled message frees, so an ACK never needs room."""
 
+_TAGS: Final = 251  # a prime, so that blocks at equal distances have different tags
+
 _NUMBER: Final = struct.Struct(">Q")
 _BLOCK: Final = struct.Struct(f">Q{BLOCK_LENGTH}s")
 """When the latest message of a block has ended, in Unix ms, and a code for each of its messages."""
@@ -115,11 +117,12 @@ class Endings:
     Python returns a megabyte to the system only if nothing in it is in use.
     """
 
-    __slots__ = ("_blocks", "_indexes", "_newest_at_ms", "_newest_index")
+    __slots__ = ("_blocks", "_indexes", "_newest_at_ms", "_newest_index", "_tags")
 
     def __init__(self) -> None:
         self._blocks = bytearray()
         self._indexes = bytearray()  # of each block: its first number, divided by `BLOCK_LENGTH`
+        self._tags = bytearray()  # of each block: its index modulo `_TAGS`. One byte is found much faster than eight.
         self._newest_index = self._newest_at_ms = -1  # so that most acks need no search
 
     @property
@@ -128,31 +131,30 @@ class Endings:
         return BLOCK_BYTES * self._count()
 
     def _count(self) -> int:
-        return len(self._indexes) // _NUMBER.size
+        return len(self._tags)
 
     def _place_of(self, index: int) -> int:
         """Return the place of a block; -1 if there is none. The search begins with the newest."""
-        packed = _NUMBER.pack(index)
-        start = self._indexes.rfind(packed)
-        while start > 0 and start % _NUMBER.size:  # the match spans two numbers
-            start = self._indexes.rfind(packed, 0, start + _NUMBER.size - 1)
-        return start // _NUMBER.size
+        packed, tag = _NUMBER.pack(index), index % _TAGS
+        place = self._tags.rfind(tag)
+        while place >= 0 and not self._indexes.startswith(packed, place * _NUMBER.size):
+            place = self._tags.rfind(tag, 0, place)
+        return place
 
     def _block_at(self, place: int) -> tuple[int, bytes]:
         at_ms, codes = _BLOCK.unpack_from(self._blocks, place * _BLOCK.size)
         return at_ms, codes
 
-    def _take(self, place: int, footprint: Footprint) -> bytes:
-        """Remove a block, and return its codes."""
-        _, codes = self._block_at(place)
+    def _drop(self, place: int, footprint: Footprint) -> None:
         del self._blocks[place * _BLOCK.size : (place + 1) * _BLOCK.size]
         del self._indexes[place * _NUMBER.size : (place + 1) * _NUMBER.size]
+        del self._tags[place]
         footprint.pin(-BLOCK_BYTES)
-        return codes
 
     def _append(self, index: int, at_ms: int, codes: bytes, footprint: Footprint) -> None:
         self._blocks += _BLOCK.pack(at_ms, codes)
         self._indexes += _NUMBER.pack(index)
+        self._tags.append(index % _TAGS)
         footprint.pin(BLOCK_BYTES)
         self._newest_index, self._newest_at_ms = index, at_ms
 
@@ -166,10 +168,13 @@ class Endings:
 
     def _renew(self, index: int, now_ms: int, footprint: Footprint) -> None:
         """Make a block the newest, whose codes are the last bytes of `_blocks`."""
-        place = self._place_of(index)
-        while place < 0 and self._blocks and (self._count() >= BLOCKS_MAX or self._is_outdated(0, now_ms)):
-            self._take(0, footprint)
-        self._append(index, now_ms, bytes(BLOCK_LENGTH) if place < 0 else self._take(place, footprint), footprint)
+        place, codes = self._place_of(index), b""  # `_BLOCK` pads them with UNKNOWN
+        if place >= 0:
+            _, codes = self._block_at(place)
+            self._drop(place, footprint)
+        while place < 0 and self._tags and (self._count() >= BLOCKS_MAX or self._is_outdated(0, now_ms)):
+            self._drop(0, footprint)
+        self._append(index, now_ms, codes, footprint)
 
     def _is_outdated(self, place: int, now_ms: int) -> bool:
         at_ms, _ = self._block_at(place)

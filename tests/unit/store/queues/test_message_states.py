@@ -1,5 +1,6 @@
 """The state of a single message, from its production until its group forgets how it has ended."""
 
+from random import Random
 from typing import Any
 
 import pytest
@@ -90,3 +91,14 @@ def test_the_record_is_bounded_by_count_and_by_time() -> None:
     assert endings.get(ENDINGS_MAX, 0) == (COMPLETED, 1) != endings.get(0, 0)
     endings.add(1, COMPLETED, 1_000, ENDINGS_MS, footprint)
     assert (endings.get(1, ENDINGS_MS), footprint.pinned_bytes) == ((COMPLETED, None), BLOCK_BYTES)
+
+
+def test_messages_that_end_far_apart_and_in_any_order_keep_their_own_records():
+    rng, endings, footprint = Random(1), Endings(), Footprint()
+    blocks = rng.sample(range(5_000), BLOCKS_MAX)
+    attempts = {rng.choice(blocks) * BLOCK_LENGTH + rng.randrange(3): rng.randrange(50) for _ in range(2_000)}
+    for number, count in attempts.items():
+        endings.add(number, COMPLETED, count, 0, footprint)
+    for number in (block * BLOCK_LENGTH + offset for block in range(5_000) for offset in range(3)):
+        ending, count = endings.get(number, 0)
+        assert (ending == COMPLETED, count) == (number in attempts, attempts.get(number))
