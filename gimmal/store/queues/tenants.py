@@ -12,7 +12,7 @@ has a tenant, it behaves exactly as its base class does.
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
 from gimmal.store.footprint import shrink
@@ -137,6 +137,19 @@ class FairMessages(ReadyMessages):
                 return lanes[tenant][0][0]
             self._park(tenant, priority)
         return 0
+
+    def prefetch(self, count: int) -> None:
+        """Bring the next `count` messages into the CPU's cache. This changes nothing.
+
+        Those of different tenants lie far apart in memory. `take` would wait for one after the other, whereas the CPU
+        overlaps the waits of these short loops.
+        """
+        lanes: list[Blocks] = list(islice(self._lanes[self._top].values(), count)) if self._lanes else []
+        blocks = [lane[0] for lane in lanes]
+        numbers = [block[0] for block in blocks]
+        by_number = self._messages
+        messages = [by_number[number] for number in numbers]
+        _ = [message.payload for message in messages], [message.tenant for message in messages]
 
     def take(self) -> int:
         if not self._lanes or (self._limit and not self.first()):

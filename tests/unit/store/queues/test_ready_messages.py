@@ -64,7 +64,7 @@ def test_the_oldest_message_behind_a_group_key_is_found_without_a_search(per_key
 
 
 @pytest.mark.slow
-@given(st.lists(st.sampled_from([1, 2, 31, 32, 33, 64, 1_000, 2**62 + 31]), max_size=30))
+@given(st.lists(st.sampled_from([1, 2, 63, 64, 255, 256, 257, 512, 1_000, 2**62 + 255]), max_size=30))
 def test_a_number_set_matches_a_set(toggled: list[int]) -> None:
     numbers, model = NumberSet(), set[int]()
     for number in toggled:
