@@ -47,3 +47,17 @@ def test_the_idle_time_counts_although_the_node_ends_right_after_a_stall() -> No
     reopen(node, after_s=60.0)
     wait_for_lease(node)
     assert node.ask((QUEUE_STATS, shard, b"default")) == Refusal.NO_QUEUE
+
+
+def test_entries_that_commit_only_after_the_reopening_are_no_new_use_of_a_queue():
+    node, shard = StoredNode(), b"{orders/0}"
+    node.ask((CHOOSE, shard, given_of(idle_ttl=2_000), True, tuple(Chooser())))
+    node.is_stalled = True  # so the log does not record that the first of these has committed
+    for _ in range(2):
+        node.ask(queue_commands.produce_command(shard, ((b"message", b"", b""),)))
+    node.is_stalled = False
+    node.wait(0.05)
+    assert node.asked in node.answers
+    reopen(node, after_s=60.0)
+    wait_for_lease(node)
+    assert node.ask((QUEUE_STATS, shard, b"default")) == Refusal.NO_QUEUE
