@@ -390,9 +390,10 @@ class Group:
         messages, requeued, ready = self._messages, self.requeued, self.ready
         numbers: list[int] = []
         size_bytes = 0
-        if self.fair is not None and max_count > 1:
-            self.fair.prefetch(max_count)
-        for _ in range(min(max_count, ready.deliverable_count())):
+        count = min(max_count, ready.deliverable_count())
+        if self.fair is not None and count > 1:
+            self.fair.prefetch(count)
+        for _ in range(count):
             if size_bytes >= limits.GRANT_BYTES_MAX:
                 break
             if requeued and isolates and (number := ready.first()) in requeued and _has_lost(requeued[number]):
