@@ -221,11 +221,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: pip install build cibuildwheel
-      - run: python -m build --sdist
+      - run: pip install --constraint constraints.txt build cibuildwheel
+      - run: python -m build --sdist --dependency-constraints-txt=constraints.txt
       - run: cibuildwheel --output-dir dist dist/*.tar.gz
         env:
           CIBW_BUILD: cp31[1-5]-manylinux_*
+          CIBW_BUILD_FRONTEND: "build; args: --dependency-constraints-txt=constraints.txt"
           CIBW_ENVIRONMENT: HATCH_BUILD_HOOKS_ENABLE=true
           CIBW_TEST_REQUIRES: hypothesis pytest pytest-timeout
           CIBW_TEST_SOURCES: pyproject.toml tests
