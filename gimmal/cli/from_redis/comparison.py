@@ -1,21 +1,22 @@
 """Compares a database of Redis with its copy: the numbers of keys, a random sample, and the lengths of large keys."""
 
+import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
 from typing import Final, NamedTuple
 
 from gimmal.cli.from_redis.conversion import UNFIT, new_key
-from gimmal.cli.from_redis.source import RedisKey, Server
+from gimmal.cli.from_redis.source import RedisKey, Server, lacking
 from gimmal.cli.loader import NewKey
 from gimmal.cli.tasks import run_all
 from gimmal.client.collections import reads
 from gimmal.client.flows import Flow
 from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.errors import WrongType
-from gimmal.gateway.databases import Database
+from gimmal.gateway.databases import PAGE_KEYS_MAX, Database, Pattern, scan_page
 from gimmal.gateway.handlers.stream_records import ENTRIES
 from gimmal.store import keys as kv
 from gimmal.store.collection import LIST, SET, SORTED_SET, STREAM
@@ -60,6 +61,20 @@ async def compare(
         for batch in server.batches(list(sample)):
             await run_all([partial(check, server, found) for found in batch], _AT_ONCE)
     return Comparison(in_redis, in_gimmal, compared)
+
+
+async def only_in_gimmal(database: Database, servers: Sequence[Server]) -> AsyncIterator[bytes]:
+    """Yield the names of the keys that no server has, except for those that are about to expire."""
+    position = None
+    while True:
+        names, position = await scan_page(database, Pattern(b"*"), position, PAGE_KEYS_MAX)
+        others = lacking(servers, names)
+        ttls = await asyncio.gather(*[database.db.ttl(database.key_of(name)) for name in others])
+        for name, ttl in zip(others, ttls, strict=True):
+            if ttl == -1 or ttl > _EXPIRY_MARGIN_S:
+                yield name
+        if position is None:
+            return
 
 
 def _is_expiring(new: NewKey) -> bool:

@@ -12,7 +12,7 @@ from typing import Final
 
 from gimmal.admin.amounts import counted
 from gimmal.backup.redis_layouts import Layout
-from gimmal.cli.from_redis.comparison import compare
+from gimmal.cli.from_redis.comparison import compare, only_in_gimmal
 from gimmal.cli.from_redis.conversion import UNFIT, new_key
 from gimmal.cli.from_redis.source import RedisKey, Server, servers_of
 from gimmal.cli.loader import Loader, NewKey
@@ -26,6 +26,7 @@ from gimmal.gateway.resp import ReplyError
 
 _FIELDS_WITH_EXPIRY: Final = "subexpiry", "keys_with_volatile_items"
 """The figures in which Redis and Valkey count the hashes whose fields have their own times to live."""
+_NAMED_MAX: Final = 10
 
 
 @dataclass(slots=True)
@@ -41,10 +42,12 @@ class Copied:
     in_gimmal: int = 0
     compared: int = 0
     different: int = 0
+    only_in_gimmal: int = 0
 
     @property
     def is_complete(self) -> bool:
-        return not (self.left_out or self.without_field_expiry or self.different) and self.in_gimmal >= self.in_redis
+        has_fault = self.left_out or self.without_field_expiry or self.different or self.only_in_gimmal
+        return not has_fault and self.in_gimmal >= self.in_redis
 
 
 async def import_from_redis(
@@ -103,12 +106,29 @@ class _Copy:
 
     async def run(self, servers: list[Server]) -> None:
         result = self.result
+        # Among the keys of gimmal's own clients, others are to be expected.
+        may_have_stale_keys = self._database.layout is not Layout.SHARED and not await self._database.is_empty()
         self._progress.begin(f"database {result.database}", "key")
         large_names = {server: await self._copy(server) for server in servers}
         result.imported, result.expired = self._loader.counts.imported, self._loader.counts.expired
         self._progress.begin("compare", "")
         found = await compare(self._database, large_names, self._total, self._on_different)
         result.in_redis, result.in_gimmal, result.compared = found
+        if may_have_stale_keys:
+            await self._name_stale_keys(servers)
+
+    async def _name_stale_keys(self, servers: list[Server]) -> None:
+        """Name keys that an earlier import may have left. They are not deleted, because they may be anyone's."""
+        result = self.result
+        async for name in only_in_gimmal(self._database, servers):
+            result.only_in_gimmal += 1
+            if result.only_in_gimmal <= _NAMED_MAX:
+                self._progress.print_problem(f"import: {self._shown(name)} is only in gimmal")
+        if result.only_in_gimmal:
+            self._progress.print_problem(
+                f"import: database {result.database} has {counted(result.only_in_gimmal, 'key')} that Redis lacks. "
+                "If an earlier import is the cause, send FLUSHDB to the gateway, and import again"
+            )
 
     async def _copy(self, server: Server) -> list[bytes]:
         """Return the names of the large collections. A thread reads the next batch while the nodes store this one."""

@@ -137,6 +137,18 @@ class Server:
             if reply or key.name in kept_empty
         ]
 
+    def has_keys(self, names: list[bytes]) -> list[bool | Exception]:
+        """Return for each name whether it is a key, or the refusal. A primary refuses the names of the others."""
+        connection, replies = self._connection, list[bool | Exception]()
+        with _explained():
+            connection.send_packed_command(connection.pack_commands([(b"EXISTS", name) for name in names]))
+            for _ in names:
+                try:
+                    replies.append(bool(connection.read_response()))
+                except redis.ResponseError as error:
+                    replies.append(error)
+        return replies
+
     def length(self, key: RedisKey) -> int:
         """Return the number of members, items or entries."""
         return self.reply((_LENGTH[key.type], key.name), key) or 0
@@ -172,6 +184,17 @@ class Server:
         while page := self.reply(request_from(start), key):
             yield page
             start = b"(" + page[-1][0]
+
+
+def lacking(servers: Sequence[Server], names: list[bytes]) -> list[bytes]:
+    """Return those of the names that are keys on no server. Raises Unavailable if all refuse to tell."""
+    found = []
+    for name, *replies in zip(names, *[server.has_keys(names) for server in servers if names], strict=True):
+        if all(isinstance(reply, Exception) for reply in replies):
+            raise Unavailable(f"cannot read from Redis: {replies[0]}")
+        if True not in replies:
+            found.append(name)
+    return found
 
 
 def _pending_from(name: bytes, group: bytes, start: bytes) -> Request:

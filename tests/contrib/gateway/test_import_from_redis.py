@@ -160,6 +160,16 @@ def test_the_comparison_names_a_key_that_has_changed_meanwhile(old, run, monkeyp
     assert f"key '{change.split()[1]}' of database 0 differs" in errors
 
 
+def test_a_second_run_names_the_keys_that_redis_has_deleted_since(old, client, run):
+    old.mset({f"key {n}": n for n in range(2_500)})
+    assert run(f"127.0.0.1:{old.port}")[0] == 0
+    old.delete("key 1", "key 999")
+    client.set("expires in Redis a moment earlier", 1, ex=9)
+    status, result, errors = run(f"127.0.0.1:{old.port}")
+    assert (status, result["databases"][0]["only_in_gimmal"], client.exists("key 1", "key 999")) == (1, 2, 2)
+    assert "key 'key 999' of database 0 is only in gimmal" in errors
+
+
 def test_a_key_that_vanishes_or_changes_its_type_between_two_reads_ends_nothing(old, client, run, monkeypatch):
     read = source.Server._with_contents
 
@@ -230,7 +240,7 @@ def test_each_primary_of_a_cluster_is_read(client, run, tmp_path):
         for number in range(20):
             old.set(f"key {number}", number)
         assert all(node.dbsize() for node in nodes)
-        assert run(f"127.0.0.1:{ports[1]}")[0] == 0
+        assert [run(f"127.0.0.1:{port}")[0] for port in ports] == [0, 0]  # the second asks each primary for all keys
     assert client.mget([f"key {number}" for number in range(20)]) == [b"%d" % number for number in range(20)]
 
 
