@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from gimmal import errors
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
-from gimmal.client.core.calls import Call
+from gimmal.client.core.calls import STILL_AWAITED, Call
 from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
@@ -415,19 +415,23 @@ class CommandContext:
         """Publish, and do so once more if the leader was replaced before it replied. Return the subscriptions.
 
         Subscribers stay connected through a failover, so they would never learn of a lost message. A leader that is
-        only slow still has the message, so a timeout is no reason to repeat it.
+        only slow still has the message, so a timeout is no reason to repeat it. The message of a transaction outlives
+        its timeout as a write does, because no reply could tell the client to send only that again.
         """
+        is_committed = bool(payloads) and not self.is_plain
 
-        def new_call() -> Call[int]:
-            return self.commands.one((PUBLISH, channel, payloads))
+        def send() -> Awaitable[int]:
+            call: Call[int] = self.commands.one((PUBLISH, channel, payloads))
+            call.is_still_awaited = STILL_AWAITED.get() if is_committed else None
+            return self.connection.run(call)
 
         try:
-            return await self.connection.run(new_call())
+            return await send()
         except errors.OperationTimeout as first_error:
             if not errors.is_after_leader_change(first_error):
                 raise
             try:
-                return await self.connection.run(new_call())
+                return await (through_outage(self.connection, send) if is_committed else send())
             except errors.GimmalError as error:  # it may say that nothing was sent, which is not true of both attempts
                 text = f"{first_error}. The second attempt has failed too: {errors.without_advice(error)}"
                 raise errors.OperationTimeout(text, maybe_applied=True) from None

@@ -14,7 +14,7 @@ from gimmal.gateway.outages import may_be_applied
 from gimmal.gateway.outcomes import Publication
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
-from tests.contrib.gateway.talking import connect
+from tests.contrib.gateway.talking import connect, raw, requests
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +34,7 @@ NOT_SENT = NoRoute("nothing was sent")
         ([FAILOVER, FAILOVER], True, "unknown"),
         ([FAILOVER, NOT_SENT], True, "unknown"),
         ([NOT_SENT, 2], False, 2),
+        ([FAILOVER, NOT_SENT, 2], False, 2),
         ([TIMEOUT], False, 0),
     ],
 )
@@ -46,7 +47,8 @@ def test_only_a_failover_repeats_a_message_and_only_once(attempts, is_plain, out
             raise outcome
         return outcome
 
-    low_level = SimpleNamespace(commands=SimpleNamespace(one=tuple), values=SimpleNamespace(encode=bytes))
+    commands = SimpleNamespace(one=lambda _: SimpleNamespace())
+    low_level = SimpleNamespace(commands=commands, values=SimpleNamespace(encode=bytes))
     connection = SimpleNamespace(run=run, shared=SimpleNamespace(low_level=low_level), protocol=2, database_number=0)
     connection.input_ended = asyncio.Event()
     context = CommandContext(cast(Connection, connection), is_plain=is_plain, watched={})
@@ -94,5 +96,26 @@ def test_a_failover_loses_no_message_and_keeps_the_order(
                 pipeline.publish("bus", number)
         assert pipeline.execute() == [1, 1, 1]
         assert [_next_number(subscriber) for _ in range(3)] == [1, 2, 3]
+    cluster.restart(leader)
+    cluster.wait_healthy()
+
+
+def test_the_message_of_a_block_arrives_after_a_failover_that_outlasts_the_timeout(cluster: LocalCluster) -> None:
+    """The subscriber stays connected, so it would wait for ever, as for the result of a task of Celery."""
+    with gateway(cluster.seeds, "--timeout=2") as port, connect(port) as client, client.pubsub() as subscriber:
+        subscriber.subscribe("bus")
+        assert subscriber.get_message(timeout=60)["type"] == "subscribe"
+        client.pipeline().publish("bus", 0).execute()
+        assert _next_number(subscriber) == 0
+        leader = cluster.leader_of("bus")
+        voter = "n1" if leader != "n1" else "n2"
+        cluster.pause(voter)
+        cluster.pause(leader)
+        with raw(port) as publisher, publisher.makefile() as replies:
+            publisher.sendall(requests("MULTI; PUBLISH bus 1; EXEC"))
+            assert subscriber.get_message(timeout=4) is None
+            cluster.resume(voter)
+            assert [replies.readline().strip() for _ in range(4)] == ["+OK", "+QUEUED", "*1", ":1"]
+        assert _next_number(subscriber) == 1
     cluster.restart(leader)
     cluster.wait_healthy()
