@@ -3,7 +3,7 @@
 import os
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -14,6 +14,9 @@ from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.system.posix import require_posix
 from gimmal.system.user_input import decoded
+
+_TIMEOUT_S: Final = 4.5
+"""Less than the 5 s of redis-py. After a timeout of its own, dramatiq does not repeat an acknowledgement."""
 
 OnePartition = Annotated[
     list[int] | None,
@@ -65,7 +68,7 @@ def redis(
         float | None,
         typer.Option(
             metavar="SECONDS",
-            help="Timeout for each request, up to 60 seconds. Default: 5.",
+            help="Timeout for each request, up to 60 seconds. Default: 4.5.",
             rich_help_panel=CONNECTION,
         ),
     ] = None,
@@ -102,8 +105,15 @@ def redis(
         cache_databases=cache or (),
     )
     log_to_stderr()
-    db = gimmal.connect_async(seeds, timeout=timeout, key_file=key or NO_KEY)
+    db = gimmal.connect_async(seeds, timeout=_timeout(timeout, seeds), key_file=key or NO_KEY)
     asyncio.run(run_gateway(db, settings, partial(_print_address, as_json=as_json)))
+
+
+def _timeout(option: float | None, seeds: str) -> float | None:
+    """Return the timeout of the gateway's client; None if that is to take it from the URL."""
+    from gimmal.client.options import options_in  # noqa: PLC0415 - see gimmal.cli
+
+    return _TIMEOUT_S if option is None and "timeout" not in options_in(seeds) else option
 
 
 def _own_key(seeds: str) -> ClientKey | None:
