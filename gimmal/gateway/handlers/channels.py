@@ -18,6 +18,7 @@ from gimmal.errors import GimmalError
 from gimmal.gateway.arguments import has_string_form, string_of
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext
+from gimmal.gateway.outages import disconnect_subscriber
 from gimmal.gateway.outcomes import Outcome, Publication
 from gimmal.gateway.resp import Unsupported, shown
 from gimmal.wire.quoting import quoted
@@ -86,7 +87,7 @@ async def _forward(connection: Connection, subscription: AsyncSubscription, star
     try:
         async for event in subscription:
             if isinstance(event, Gap):
-                connection.disconnect(f"it may have missed messages of {quoted(event.channel)}")
+                await disconnect_subscriber(connection, f"it may have missed messages of {quoted(event.channel)}")
             elif has_string_form(event.payload):
                 await connection.wait_for_room()
                 connection.push(*start, string_of(event.channel), string_of(event.payload))

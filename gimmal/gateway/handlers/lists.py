@@ -30,6 +30,7 @@ from gimmal.gateway.arguments import (
 from gimmal.gateway.connection import logger
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.execution import while_connected
+from gimmal.gateway.outages import sits_out_pause
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
 from gimmal.store.cache import KEPT_PERCENT
@@ -165,7 +166,10 @@ async def pop(context: CommandContext, key: bytes, count: bytes | None = None, *
 async def bpop(context: CommandContext, key: bytes, second: bytes, *more: bytes, is_right: bool) -> Outcome:
     """Wait for an item of one of several lists, and return its key with it. The last argument is the timeout."""
     arguments = [key, second, *more]
-    name, elements, commands = await _pop(context, arguments[:-1], 1, wait_seconds(arguments[-1]), is_right=is_right)
+    keys, wait_s = arguments[:-1], wait_seconds(arguments[-1])
+    if is_right and context.is_plain and await sits_out_pause(context.connection, keys):
+        return NoArray()
+    name, elements, commands = await _pop(context, keys, 1, wait_s, is_right=is_right)
     return then([name, *elements] if elements else NoArray(), *commands)
 
 

@@ -1,7 +1,9 @@
 """To its clients, an outage of the cluster looks like one of Redis, or like a slow command."""
 
 import asyncio
+import os
 import select
+import signal
 import time
 from collections import deque
 from contextlib import ExitStack
@@ -18,8 +20,9 @@ from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.settings import Settings
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
-from tests.contrib.gateway.outage_workers import Workers
-from tests.contrib.gateway.talking import assert_replies, connect, raw, requests
+from tests.contrib.gateway.outage_workers import STEPS, Worker
+from tests.contrib.gateway.redis_process import NEEDS_REDIS, redis_server
+from tests.contrib.gateway.talking import assert_replies, connect, exchange, raw, requests
 from tests.integration.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -197,24 +200,84 @@ def test_a_pipeline_is_not_applied_in_part_while_a_partition_is_down():
         asyncio.run(run(cluster))
 
 
-@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "in the middle of a write"])
-def test_workers_continue_after_an_outage(cluster, tmp_path, full, report, is_busy):
-    count = (150 if full else 30) if is_busy else 1
-    with gateway(cluster.seeds, is_patient=False) as port, ExitStack() as stack:
-        assert_replies(port, "FLUSHALL", "+OK")
-        workers = Workers(stack, port, tmp_path)
-        workers.send(0, count)
-        workers.start()
-        wait_until(lambda: all(workers.done().values()), "each worker has begun", 120)
-        if is_busy:
-            workers.send(count, 2 * count)
-            cluster.pause("n1")  # so that it dies with unanswered writes
-        time.sleep(1)
+def test_only_the_first_pop_of_celery_gets_nothing_after_its_subscriber_has_missed_messages(cluster, port):
+    """A worker that was busy with a task sends that pop before it notices the end of its subscriber."""
+    with raw(port) as subscriber, raw(port) as of_celery, raw(port) as other, connect(port) as client:
+        subscriber.sendall(requests("PSUBSCRIBE /0.celery.pidbox"))
+        assert subscriber.recv(100)
         cluster.kill("n1")
+        restart(cluster, port)
+        assert not subscriber.recv(100)
+        client.rpush("tasks", "a", "b", "c")
+        other.sendall(requests("BRPOP tasks more9 1"))
+        assert other.recv(100).endswith(b"c\r\n")
+        for end in b"*-1\r\n", b"b\r\n":
+            of_celery.sendall(requests("BRPOP tasks tasks:9 1"))
+            assert of_celery.recv(100).endswith(end)
+        assert client.brpop(["tasks", "tasks:9"], 1) == (b"tasks", b"a")
+
+
+QUICK_STEPS = "celery waits", "celery reads", "celery acknowledges", "dramatiq acknowledges", "rq waits", "rq finishes"
+
+
+@NEEDS_REDIS
+def test_workers_fare_as_on_redis(cluster, tmp_path, full, report):
+    for is_in_flight in [True, False] if full else [True]:
+        (folder := tmp_path / ("in-flight" if is_in_flight else "unsent")).mkdir()
+        fates = fates_after_outage(cluster, folder, full=full, is_in_flight=is_in_flight)
+        for step, (ours, theirs) in fates.items():
+            report(f"{folder.name}, {step}: gateway {ours}, Redis {theirs}")
+        assert not {step: both for step, both in fates.items() if is_worse(*both)}
+        assert not {step: ours for step, (ours, _) in fates.items() if set(ours.deliveries) != {1} and "rq" not in step}
+
+
+def fates_after_outage(cluster, folder, *, full, is_in_flight):
+    """Each step has a worker on both sides. The node and Redis are killed when all have come to their steps."""
+    steps, durable = list(STEPS if full else QUICK_STEPS), f"--appendonly yes --dir {folder}"
+    with ExitStack() as stack:
+        # The default timeout ends only a little before that of redis-py, and any process can stall for longer.
+        port = stack.enter_context(gateway(cluster.seeds, *([] if full else ["--timeout=2"]), is_patient=False))
+        assert_replies(port, "FLUSHALL", "+OK")
+        first_redis = stack.enter_context(ExitStack())
+        redis_port = first_redis.enter_context(redis_server(options=durable))
+        ours, theirs = [
+            [Worker(stack, step, f"redis://127.0.0.1:{at}/{n}", folder / side / step) for n, step in enumerate(steps)]
+            for side, at in [("gateway", port), ("redis", redis_port)]
+        ]
+        workers = ours + theirs
+        wait_until(lambda: all(map(Worker.has_stopped, workers)), "each worker has come to its step", 240)
+        if is_in_flight:
+            pause(cluster, port, redis_port, len(steps))
+        else:
+            cluster.kill("n1")
+            first_redis.close()
+        for worker in workers:
+            worker.go_on()
+        wait_until(lambda: all(map(Worker.has_sent, workers)), "each worker has sent its request", 60)
+        if is_in_flight:
+            first_redis.close()
+            time.sleep(0.3)  # for the gateway to pass the requests on
+            cluster.kill("n1")
         time.sleep(30 if full else 7)
         restart(cluster, port)
-        workers.send(-1, 0)
-        wait_until(lambda: workers.exited() or all(-1 in done for done in workers.done().values()), "jobs run", 120)
-        assert not workers.exited()
-        counts = {kind: len(done) for kind, done in workers.done().items()}
-        report(f"runs of {1 + count * (1 + is_busy)} jobs: {counts}")
+        stack.enter_context(redis_server(redis_port, options=durable))
+        wait_until(lambda: exchange(redis_port, requests("PING")) == "+PONG", "Redis has loaded its data")
+        for worker in workers:
+            worker.send_the_rest()
+        wait_until(lambda: all(map(Worker.has_ended, workers)), "each worker has run all jobs, or has exited", 120)
+        return {step: (our.fate(), their.fate()) for step, our, their in zip(steps, ours, theirs, strict=True)}
+
+
+def pause(cluster, port, redis_port, database_count):
+    """Stop the node and Redis so that the next writes reach them, and get no reply."""
+    time.sleep(layouts.LEASE_S)  # so that the next command renews the lease of each layout
+    assert "LOADING" not in exchange(port, requests("; ".join(f"SELECT {n}; GET a" for n in range(database_count))))
+    with connect(redis_port) as client:
+        os.kill(client.info("server")["process_id"], signal.SIGSTOP)
+    cluster.pause("n1")
+
+
+def is_worse(ours, theirs):
+    """Return whether a worker exits, or a job is lost or repeated, although that does not happen on Redis."""
+    pairs = zip(ours.deliveries, theirs.deliveries, strict=True)
+    return ours.has_exited > theirs.has_exited or any(our not in (1, their) for our, their in pairs)
