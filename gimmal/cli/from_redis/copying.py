@@ -127,7 +127,8 @@ class _Copy:
         if result.only_in_gimmal:
             self._progress.print_problem(
                 f"import: database {result.database} has {counted(result.only_in_gimmal, 'key')} that Redis lacks. "
-                "If an earlier import is the cause, send FLUSHDB to the gateway, and import again"
+                f"If an earlier import is the cause, send SELECT {result.database} and FLUSHDB to the gateway, "
+                "and import again"
             )
 
     async def _copy(self, server: Server) -> list[bytes]:
