@@ -341,6 +341,10 @@ class CommandContext:
         Raises:
             Conflict: a key has changed since it was read or watched, or an assumption was wrong. Nothing was applied.
         """
+        if self.written and self._publications and self.connection.shared.lacks_leader:
+            # If a message had to wait after the commit, the client would time out, and repeat the writes.
+            for channel in {publication.channel for publication in self._publications}:
+                await self._broadcast(channel, ())
         if not self.written:
             await self.check_reads()
         elif self._may_remove_job or self._charge_to_job():

@@ -16,6 +16,7 @@ repeating tasks of Celery. Reasons: `docs/internals/decisions-gateway.md#celery-
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
@@ -34,6 +35,7 @@ _PATTERN_ENDS_OF_CELERY: Final = b".pidbox", b"/worker.*"
 _PAUSE_S: Final = 3.0
 """The time for a worker of Celery to acknowledge the task that it has just got."""
 _AFTER_PAUSE_S: Final = 0.1
+NOTICES_PAUSE_WITHIN_S: Final = _PAUSE_S / 2
 
 
 def may_be_applied(error: BaseException) -> bool:
@@ -76,16 +78,21 @@ async def disconnect_subscriber(connection: Connection, reason: str) -> None:
     connection.disconnect(reason)
 
 
-async def sits_out_pause(connection: Connection, keys: Sequence[bytes]) -> bool:
-    """Return whether a BRPOP gets nil, after waiting for the end of a pause of `disconnect_subscriber`.
+def is_pop_of_celery(keys: Sequence[bytes], wait_s: float) -> bool:
+    """Return whether a BRPOP has the lists for the priorities of a queue, whose names are its own with a suffix.
+
+    One without a timeout never counts: it may be of another application, which does not expect nil.
+    """
+    return wait_s < math.inf and keys[-1][-1:].isdigit() and keys[-1].startswith(tuple(keys[:-1]))
+
+
+async def sits_out_pause(connection: Connection) -> bool:
+    """Return whether a BRPOP of Celery gets nil, after waiting for the end of a pause of `disconnect_subscriber`.
 
     That is the first pop of a worker since the pause began, however late it comes: a worker that was busy with a task
-    sends it before it looks at its subscriber. Celery is recognised by its lists for priorities, whose names are that
-    of the queue with a suffix. An error instead of nil would end a worker that has prefetched tasks.
+    sends it before it looks at its subscriber. An error instead of nil would end a worker that has prefetched tasks.
     """
     if (until := connection.shared.celery_pauses_until) <= connection.gets_tasks_since:
-        return False
-    if not (keys[-1][-1:].isdigit() and keys[-1].startswith(tuple(keys[:-1]))):
         return False
     connection.gets_tasks_since = until
     await asyncio.sleep(until + _AFTER_PAUSE_S - time.monotonic())

@@ -30,7 +30,7 @@ from gimmal.gateway.arguments import (
 from gimmal.gateway.connection import logger
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.execution import while_connected
-from gimmal.gateway.outages import sits_out_pause
+from gimmal.gateway.outages import NOTICES_PAUSE_WITHIN_S, is_pop_of_celery, sits_out_pause
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
 from gimmal.store.cache import KEPT_PERCENT
@@ -167,10 +167,20 @@ async def bpop(context: CommandContext, key: bytes, second: bytes, *more: bytes,
     """Wait for an item of one of several lists, and return its key with it. The last argument is the timeout."""
     arguments = [key, second, *more]
     keys, wait_s = arguments[:-1], wait_seconds(arguments[-1])
-    if is_right and context.is_plain and await sits_out_pause(context.connection, keys):
-        return NoArray()
+    if is_right and context.is_plain and is_pop_of_celery(keys, wait_s):
+        return await _pop_for_celery(context, keys, wait_s)
     name, elements, commands = await _pop(context, keys, 1, wait_s, is_right=is_right)
     return then([name, *elements] if elements else NoArray(), *commands)
+
+
+async def _pop_for_celery(context: CommandContext, keys: Sequence[bytes], wait_s: float) -> Reply:
+    """Wait in steps, because a pause after an outage can begin meanwhile."""
+    while wait_s > 0 and not await sits_out_pause(context.connection):
+        name, elements, _ = await _pop(context, keys, 1, min(wait_s, NOTICES_PAUSE_WITHIN_S), is_right=True)
+        if elements:
+            return [name, *elements]
+        wait_s -= NOTICES_PAUSE_WITHIN_S
+    return NoArray()
 
 
 async def lmpop(context: CommandContext, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:

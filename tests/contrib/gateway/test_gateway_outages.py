@@ -13,7 +13,7 @@ import pytest
 
 from gimmal import errors
 from gimmal.backup.redis_layouts import Layout
-from gimmal.gateway import layouts, server
+from gimmal.gateway import layouts, outages, server
 from gimmal.gateway.connection import Connection, EndOfInput, Shared
 from gimmal.gateway.databases import Database
 from gimmal.gateway.dispatch import Dispatcher
@@ -183,6 +183,7 @@ def test_a_pipeline_is_not_applied_in_part_while_a_partition_is_down():
             name_by_node = {cluster.leader_of(database.key_of(b"%d" % name)): name for name in range(100)}
             up = name_by_node.pop(cluster.leader_of(database.layout_key))
             failed, down = name_by_node.popitem()
+            channel = next(name for name in range(100) if cluster.leader_of(str(name)) == failed)
             shared = shared_of(cluster.connect_async(timeout=TIMEOUT_S))
             try:
                 await server._prepare(shared)  # it keeps trying, also on a busy machine
@@ -192,6 +193,8 @@ def test_a_pipeline_is_not_applied_in_part_while_a_partition_is_down():
                     await asyncio.sleep(0.05)
                 for script in f"INCR {up}; INCR {down}", f"INCR {up}; INCR {up}; INCR {up}; INCR {down}":
                     assert (await asyncio.wait_for(replies_to(connection_of(shared), script), 30))[0] == "-LOADING"
+                block = f"MULTI; INCR {up}; PUBLISH {channel} news; EXEC"
+                assert "-LOADING" in await asyncio.wait_for(replies_to(connection_of(shared), block), 30)
             finally:
                 await shared.db.close()
             assert await replies_to(connection_of(shared_of(db)), f"GET {up}") == ["$-1"]
@@ -208,13 +211,29 @@ def test_only_the_first_pop_of_celery_gets_nothing_after_its_subscriber_has_miss
         cluster.kill("n1")
         restart(cluster, port)
         assert not subscriber.recv(100)
-        client.rpush("tasks", "a", "b", "c")
-        other.sendall(requests("BRPOP tasks more9 1"))
-        assert other.recv(100).endswith(b"c\r\n")
+        client.rpush("tasks", "a", "b", "c", "d")
+        for pop, end in ("BRPOP tasks more9 1", b"d\r\n"), ("BRPOP tasks tasks9 0", b"c\r\n"):
+            other.sendall(requests(pop))
+            assert other.recv(100).endswith(end)
         for end in b"*-1\r\n", b"b\r\n":
             of_celery.sendall(requests("BRPOP tasks tasks:9 1"))
             assert of_celery.recv(100).endswith(end)
         assert client.brpop(["tasks", "tasks:9"], 1) == (b"tasks", b"a")
+
+
+def test_a_pop_of_celery_that_already_waits_ends_with_the_pause(cluster, monkeypatch):
+    async def run():
+        async with cluster.connect_async(timeout=60) as db:
+            worker, subscriber = connection_of(shared := shared_of(db)), connection_of(shared)
+            subscriber.subscriptions[b"pattern", b"/0.celery.pidbox"] = Mock()
+            popping = asyncio.create_task(replies_to(worker, "BRPOP idle idle:9 600"))
+            while not worker.is_blocked:
+                await asyncio.sleep(0.01)
+            await outages.disconnect_subscriber(subscriber, "a test")
+            assert await asyncio.wait_for(popping, 30) == ["*-1"]
+
+    monkeypatch.setattr(outages, "_PAUSE_S", 0.1)
+    asyncio.run(run())
 
 
 QUICK_STEPS = "celery waits", "celery reads", "celery acknowledges", "dramatiq acknowledges", "rq waits", "rq finishes"
