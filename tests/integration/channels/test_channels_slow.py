@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from statistics import quantiles
 
 import pytest
+import zmq
 
 import gimmal
 from gimmal.admin.requests import ask_status
@@ -102,11 +103,12 @@ def test_subscribers_that_catch_up_after_each_burst_stay_connected(cluster: Loca
         for _ in range(8):
             for _ in range(12):
                 assert db.publish("news", bytes(MB // 4)) == len(sockets)
-            for socket in sockets:
-                received_bytes = 0
-                while received_bytes < 3 * MB or socket.poll(50):
-                    assert socket.poll(int(1_000 * LONG_S)), "the burst is incomplete"
-                    received_bytes += sum(map(len, socket.recv_multipart()))
+            # They read in turns: one that waited for all others would count as stopped on a slow machine.
+            received_bytes = dict.fromkeys(sockets, 0)
+            while readable := zmq.select(sockets, [], [], LONG_S if min(received_bytes.values()) < 3 * MB else 0.05)[0]:
+                for socket in readable:
+                    received_bytes[socket] += sum(map(len, socket.recv_multipart()))
+            assert min(received_bytes.values()) >= 3 * MB, "the burst is incomplete"
             time.sleep(0.2)
     assert "subscriber disconnected" not in cluster.logs("n1")
 

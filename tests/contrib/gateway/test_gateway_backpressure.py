@@ -10,7 +10,7 @@ from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
 from tests.integration.waiting import PATIENCE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.periphery]
+pytestmark = pytest.mark.slow
 
 
 def test_a_flood_waits_for_a_subscriber_that_reads_and_not_for_one_that_has_stopped():
