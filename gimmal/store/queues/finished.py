@@ -35,8 +35,11 @@ BLOCK_BYTES: Final = 200
 _TAGS: Final = 251  # a prime, so that blocks at equal distances have different tags
 
 _NUMBER: Final = struct.Struct(">Q")
-_BLOCK: Final = struct.Struct(f">Q{BLOCK_LENGTH}s")
-"""When the latest message of a block has ended, in Unix ms, and a code for each of its messages."""
+_BLOCK: Final = struct.Struct(f">QQ{BLOCK_LENGTH}s")
+"""Its index, which is its first number divided by `BLOCK_LENGTH`; when its latest message has ended, in Unix ms; and a
+code for each of its messages."""
+
+_STRIDE: Final[int] = _BLOCK.size
 
 
 class FinishedMessages:
@@ -117,11 +120,10 @@ class Endings:
     Python returns a megabyte to the system only if nothing in it is in use.
     """
 
-    __slots__ = ("_blocks", "_indexes", "_newest_at_ms", "_newest_index", "_tags")
+    __slots__ = ("_blocks", "_newest_at_ms", "_newest_index", "_tags")
 
     def __init__(self) -> None:
         self._blocks = bytearray()
-        self._indexes = bytearray()  # of each block: its first number, divided by `BLOCK_LENGTH`
         self._tags = bytearray()  # of each block: its index modulo `_TAGS`. One byte is found much faster than eight.
         self._newest_index = self._newest_at_ms = -1  # so that most acks need no search
 
@@ -137,23 +139,21 @@ class Endings:
         """Return the place of a block; -1 if there is none. The search begins with the newest."""
         packed, tag = _NUMBER.pack(index), index % _TAGS
         place = self._tags.rfind(tag)
-        while place >= 0 and not self._indexes.startswith(packed, place * _NUMBER.size):
+        while place >= 0 and not self._blocks.startswith(packed, place * _STRIDE):
             place = self._tags.rfind(tag, 0, place)
         return place
 
     def _block_at(self, place: int) -> tuple[int, bytes]:
-        at_ms, codes = _BLOCK.unpack_from(self._blocks, place * _BLOCK.size)
+        _, at_ms, codes = _BLOCK.unpack_from(self._blocks, place * _STRIDE)
         return at_ms, codes
 
     def _drop(self, place: int, footprint: Footprint) -> None:
-        del self._blocks[place * _BLOCK.size : (place + 1) * _BLOCK.size]
-        del self._indexes[place * _NUMBER.size : (place + 1) * _NUMBER.size]
+        del self._blocks[place * _STRIDE : (place + 1) * _STRIDE]
         del self._tags[place]
         footprint.pin(-BLOCK_BYTES)
 
     def _append(self, index: int, at_ms: int, codes: bytes, footprint: Footprint) -> None:
-        self._blocks += _BLOCK.pack(at_ms, codes)
-        self._indexes += _NUMBER.pack(index)
+        self._blocks += _BLOCK.pack(index, at_ms, codes)
         self._tags.append(index % _TAGS)
         footprint.pin(BLOCK_BYTES)
         self._newest_index, self._newest_at_ms = index, at_ms
@@ -191,8 +191,7 @@ class Endings:
 
     def freeze(self) -> list[tuple[int, int, bytes]]:
         """Return the arguments of `load` for each block, the oldest first."""
-        indexes, blocks = _NUMBER.iter_unpack(bytes(self._indexes)), _BLOCK.iter_unpack(bytes(self._blocks))
-        return [(index, at_ms, codes) for (index,), (at_ms, codes) in zip(indexes, blocks, strict=True)]
+        return list(_BLOCK.iter_unpack(bytes(self._blocks)))
 
     def load(self, index: int, at_ms: int, codes: bytes, footprint: Footprint) -> bool:
         """Add a block. Return False if it exists, or there are too many."""
