@@ -10,10 +10,10 @@ Replicas may switch to this class at different times, for example when they load
 has a tenant, it behaves exactly as its base class does.
 """
 
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
-from typing import Any, Final, TypeAlias
+from itertools import chain, compress, islice
+from typing import TypeAlias
 
 from gimmal.store.footprint import shrink
 from gimmal.store.queues.message import Message
@@ -23,8 +23,52 @@ from gimmal.wire import limits
 FrozenTurns: TypeAlias = list[tuple[int, bool, list[bytes]]]
 """The order of the lanes: (priority, whether they are parked, their tenants)."""
 
-_names_of: Final[Any] = dict.keys
-"""Iterates over an `OrderedDict` that never moves an item, several times faster than its own method."""
+
+class Turns:
+    """Lanes in the order of their turns. An `OrderedDict` would need several lookups for each turn.
+
+    `tenants` and `lanes` have the same order. A lane that was removed stays there for a while, empty, but is never the
+    first one.
+    """
+
+    __slots__ = ("by_tenant", "lanes", "tenants")
+
+    def __init__(self) -> None:
+        self.by_tenant: dict[bytes, Blocks] = {}
+        self.tenants: deque[bytes] = deque()
+        self.lanes: deque[Blocks] = deque()
+
+    def add(self, tenant: bytes, lane: Blocks) -> None:
+        """Add a lane at the end."""
+        self.by_tenant[tenant] = lane
+        self.tenants.append(tenant)
+        self.lanes.append(lane)
+
+    def advance(self) -> None:
+        """Move the first lane to the end."""
+        self.tenants.rotate(-1)
+        self.lanes.rotate(-1)
+        self._skip_removed()
+
+    def remove(self, tenant: bytes) -> Blocks:
+        """Remove a lane, and return its blocks in a new one."""
+        lane = self.by_tenant.pop(tenant)
+        blocks = lane.copy()
+        lane.clear()
+        shrink(self.by_tenant)
+        self._skip_removed()
+        if 4 * len(self.lanes) > 5 * len(self.by_tenant):
+            self.tenants, self.lanes = deque(self.live_tenants()), deque(filter(None, self.lanes))
+        return blocks
+
+    def live_tenants(self) -> list[bytes]:
+        """Return the tenants in order, without the removed ones."""
+        return list(compress(self.tenants, self.lanes))
+
+    def _skip_removed(self) -> None:
+        while self.lanes and not self.lanes[0]:
+            self.tenants.popleft()
+            self.lanes.popleft()
 
 
 class FairMessages(ReadyMessages):
@@ -58,10 +102,8 @@ class FairMessages(ReadyMessages):
         super().__init__()
         self._blocks_by_priority, self._highest, self._count = ready._blocks_by_priority, ready._highest, ready._count
         self._messages = messages
-        self._lanes: dict[int, OrderedDict[bytes, Blocks]] = {
-            priority: OrderedDict([(b"", blocks)]) for priority, blocks in self._blocks_by_priority.items()
-        }
-        self._top = self._highest  # of the priorities in `_lanes`
+        self._lanes: dict[int, Turns] = {}
+        self._top = 0  # of the priorities in `_lanes`
         self._parked: dict[bytes, dict[int, Blocks]] = {}
         self._limit = 0
         self._ready_counts: dict[bytes, int] = {}
@@ -69,6 +111,8 @@ class FairMessages(ReadyMessages):
         self._blocked_count = 0
         self._named = NumberSet()
         self.named_count = 0
+        for priority, blocks in self._blocks_by_priority.items():
+            self._join(b"", priority, blocks)
 
     # -- all messages -----------------------------------------------------------------------------------------------
 
@@ -131,10 +175,10 @@ class FairMessages(ReadyMessages):
     def first(self) -> int:
         while self._lanes:
             priority = self._top
-            lanes = self._lanes[priority]
-            tenant = next(iter(lanes))
+            turns = self._lanes[priority]
+            tenant = turns.tenants[0]
             if not (self._limit and self._is_at_limit(tenant)):
-                return lanes[tenant][0][0]
+                return turns.lanes[0][0][0]
             self._park(tenant, priority)
         return 0
 
@@ -144,8 +188,8 @@ class FairMessages(ReadyMessages):
         Those of different tenants lie far apart in memory. `take` would wait for one after the other, whereas the CPU
         overlaps the waits of these short loops.
         """
-        lanes: list[Blocks] = list(islice(self._lanes[self._top].values(), count)) if self._lanes else []
-        blocks = [lane[0] for lane in lanes]
+        lanes: list[Blocks] = list(islice(self._lanes[self._top].lanes, count)) if self._lanes else []
+        blocks = [lane[0] for lane in lanes if lane]
         numbers = [block[0] for block in blocks]
         by_number = self._messages
         messages = [by_number[number] for number in numbers]
@@ -154,8 +198,8 @@ class FairMessages(ReadyMessages):
     def take(self) -> int:
         if not self._lanes or (self._limit and not self.first()):
             return 0
-        lanes = self._lanes[self._top]
-        tenant, lane = lanes.popitem(False)  # noqa: FBT003 - the first one; a keyword takes longer
+        turns = self._lanes[self._top]
+        tenant, lane = turns.tenants[0], turns.lanes[0]
         block = lane[0]
         number = block[0]
         if tenant:  # as in `remove`, without its searches
@@ -169,25 +213,21 @@ class FairMessages(ReadyMessages):
         else:
             super().remove(number, self._top)
         if lane:
-            lanes[tenant] = lane
-        elif not lanes:
-            self._drop_priority(self._top)
+            turns.advance()
+        else:
+            self._leave(tenant, self._top)
         return number
 
-    def _drop_priority(self, priority: int) -> None:
-        del self._lanes[priority]
-        self._top = max(self._lanes) if self._lanes else 0
-
     def _lane_of(self, tenant: bytes, priority: int) -> Blocks | None:
-        lanes = self._lanes.get(priority)
-        lane = None if lanes is None else lanes.get(tenant)
+        turns = self._lanes.get(priority)
+        lane = None if turns is None else turns.by_tenant.get(tenant)
         return self._parked[tenant].get(priority) if lane is None and tenant in self._parked else lane
 
     def _join(self, tenant: bytes, priority: int, lane: Blocks) -> None:
         if priority not in self._lanes:
-            self._lanes[priority] = OrderedDict()
+            self._lanes[priority] = Turns()
             self._top = max(self._top, priority)
-        self._lanes[priority][tenant] = lane
+        self._lanes[priority].add(tenant, lane)
 
     def _leave(self, tenant: bytes, priority: int) -> Blocks:
         """Remove a lane, which may be parked, and return it."""
@@ -196,24 +236,26 @@ class FairMessages(ReadyMessages):
             if not self._parked[tenant]:
                 del self._parked[tenant]
             return lane
-        lane = self._lanes[priority].pop(tenant)
-        if not self._lanes[priority]:
-            self._drop_priority(priority)
+        lane = self._lanes[priority].remove(tenant)
+        if not self._lanes[priority].by_tenant:
+            del self._lanes[priority]
+            self._top = max(self._lanes) if self._lanes else 0
         return lane
 
     def in_order(self) -> Iterator[int]:
         """Yield the numbers in the order of `take` without a limit, except that parked lanes come last."""
         for priority in sorted(self._lanes, reverse=True):
-            yield from _in_turns(self._lanes[priority].values())
+            yield from _in_turns(self._lanes[priority].lanes)
         for tenant in sorted(self._parked):
             yield from _in_turns([lane for _, lane in sorted(self._parked[tenant].items())])
 
     def free(self) -> Iterator[int]:
         yield from ReadyMessages.free(self)
         yield from self._named.free()
-        for lanes in self._lanes.values():
-            while lanes:
-                lanes.popitem()
+        for turns in self._lanes.values():
+            while turns.lanes:
+                turns.lanes.pop()
+                turns.by_tenant.pop(turns.tenants.pop(), None)
                 yield 0
 
     # -- the limit --------------------------------------------------------------------------------------------------
@@ -228,8 +270,8 @@ class FairMessages(ReadyMessages):
         if limit:
             for number in in_flight:
                 self.on_started(number)
-            for lanes in self._lanes.values():
-                for tenant, lane in lanes.items():
+            for turns in self._lanes.values():
+                for tenant, lane in turns.by_tenant.items():
                     if tenant:
                         self._count_for_limit(tenant, sum([len(block) for block in lane]), 0)
 
@@ -269,18 +311,22 @@ class FairMessages(ReadyMessages):
         frozen: FrozenTurns = []
         for priority in range(limits.PRIORITY_MAX + 1 if self.named_count else 0):
             if priority in self._lanes:
-                frozen.append((priority, False, list(_names_of(self._lanes[priority]))))
+                frozen.append((priority, False, self._lanes[priority].live_tenants()))
             frozen.append((priority, True, sorted([one for one, lanes in self._parked.items() if priority in lanes])))
         return frozen
 
     def restore_turn(self, tenant: bytes, priority: int, *, is_parked: bool) -> bool:
         """Move a lane to the end, or park it. Return False if it does not exist, or its tenant is below the limit."""
-        if tenant not in self._lanes.get(priority, ()) or (is_parked and not self._is_at_limit(tenant)):
+        turns = self._lanes.get(priority)
+        if turns is None or tenant not in turns.by_tenant or (is_parked and not self._is_at_limit(tenant)):
             return False
         if is_parked:
             self._park(tenant, priority)
-        else:
-            self._join(tenant, priority, self._leave(tenant, priority))
+            return True
+        lane = self._leave(tenant, priority)
+        self._join(tenant, priority, lane)
+        if not tenant:
+            self._blocks_by_priority[priority] = lane
         return True
 
 

@@ -43,6 +43,15 @@ def test_tenants_take_turns_within_a_priority_and_a_new_one_waits_for_one_round(
     assert [number - queue.base for number, _ in queue.granted] == peeked
 
 
+def test_a_tenant_whose_messages_were_cancelled_loses_its_turn():
+    queue = QueuePartition()
+    produce(queue, "abcdefgh" * 2)
+    assert queue.cancel(3)
+    assert queue.cancel(11)
+    produce(queue, "c")
+    assert granted(queue) == "abdefghc" + "abdefgh"
+
+
 def test_a_retry_blocks_nobody_but_a_group_key_keeps_its_order():
     queue = QueuePartition()
     produce(queue, "aa")
