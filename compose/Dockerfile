@@ -20,6 +20,8 @@ RUN /opt/gimmal/bin/python -c 'import tomllib; project = tomllib.load(open("pypr
     && /opt/gimmal/bin/pip install --quiet --no-cache-dir --requirement /tmp/dependencies
 # The wheel of lupa has 22 MB of C sources and other versions of Lua. Like Redis, the gateway runs only Lua 5.1.
 RUN find /opt/gimmal/lib/*/site-packages/lupa -type f -name 'lua*' ! -name 'lua51.*.so' -delete
+# 7 MB of bytecode that hardly a command loads: hundreds of lexers, and the client for `gimmal import --from-redis`.
+RUN cd /opt/gimmal/lib/*/site-packages && find pygments/lexers redis -name '*.pyc' -delete
 # The compiler stays in this stage. The official images have the headers of Python; Debian has them in a package.
 ARG COMPILED=1
 RUN case "$COMPILED" in 1) ;; "") exit 0 ;; *) echo "COMPILED is 1 or empty, not $COMPILED" >&2; exit 1 ;; esac; \
