@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.kubernetes.load import Load
-from tests.kubernetes.namespace import GUIDE, NODES, Namespace, wait_until
+from tests.kubernetes.namespace import GUIDE, Namespace, wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -26,12 +26,16 @@ def revision(namespace: Namespace) -> int:
     return int(namespace.read("helm status gimmal --output json")["version"])
 
 
-def lose_volumes(namespace: Namespace, *pods: str) -> None:
-    namespace.run(f"kubectl delete pvc --wait=false {' '.join(f'data-{pod}' for pod in pods)}")
+def delete_pods(namespace: Namespace, *pods: str) -> None:
     old = {namespace.pods()[pod]["metadata"]["uid"] for pod in pods}
     # kubectl may wait for ever, if a pod is replaced while it waits for another one.
     namespace.run(f"kubectl delete pod --wait=false {' '.join(pods)}")
     wait_until(lambda: old.isdisjoint(pod["metadata"]["uid"] for pod in namespace.pods().values()), "the pods are gone")
+
+
+def lose_volumes(namespace: Namespace, *pods: str) -> None:
+    namespace.run(f"kubectl delete pvc --wait=false {' '.join(f'data-{pod}' for pod in pods)}")
+    delete_pods(namespace, *pods)
     for pod in pods:
         namespace.wait_for_output(f"kubectl exec {pod} -- gimmal health --live", f"node {pod} at")
 
@@ -201,7 +205,7 @@ def test_rotated_secret(namespace: Namespace, load: Load) -> None:
 
 
 def test_all_pods_deleted(namespace: Namespace, load: Load) -> None:
-    namespace.run(f"kubectl delete pods {NODES}")
+    delete_pods(namespace, *namespace.pods())
     namespace.wait_until_in_sync()
     wait_for_dns(namespace, load)
     load.accept_outage()
