@@ -74,7 +74,10 @@ def readable(metric: Metric, rounds: Sequence[Round]) -> str:
 def check_build(pids: Iterable[int], column: str) -> None:
     """Fail unless all these processes run the build of a column. The kernel lists the libraries of each."""
     for pid in pids:
-        found = COMPILED if "/gimmal/compiled__mypyc" in Path(f"/proc/{pid}/maps").read_text() else SOURCE
+        libraries = Path(f"/proc/{pid}/maps").read_text()
+        if "libzmq" not in libraries:  # the supervisor of a worker has no client, and so none of the compiled modules
+            continue
+        found = COMPILED if "/gimmal/compiled__mypyc" in libraries else SOURCE
         if found != column:
             raise ChildProcessError(f"process {pid} runs gimmal {found}, but should run it {column}")
 

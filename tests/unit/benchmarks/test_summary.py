@@ -1,6 +1,7 @@
 """The table of the README names the right winner, and its columns run the builds that they claim."""
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -58,6 +59,12 @@ def test_a_process_with_the_other_build_is_refused() -> None:
     check_build([os.getpid()], own)
     with pytest.raises(ChildProcessError):
         check_build([os.getpid()], other)
+
+
+def test_a_process_without_a_client_belongs_to_both_builds() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as supervisor:
+        check_build([supervisor.pid], SOURCE)
+        check_build([supervisor.pid], COMPILED)
 
 
 def test_a_partial_run_keeps_the_other_rows_and_names_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
