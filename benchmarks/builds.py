@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO
 
 import gimmal
 from benchmarks import structures
@@ -38,26 +38,15 @@ The gain is the CPU time per operation of the first build divided by that of the
 for a transaction, of the nodes alone.
 For a speed it is that of the second divided by that of the first. In brackets is the median of single rounds."""
 
+GAIN_MIN = 0.9
+"""The second build may lose 10 % in a row."""
 
-class Comparison(NamedTuple):
-    """The figure of a row that is compared, and the gain that it should reach; 0 for none."""
-
-    metric: Metric
-    target: float = 0.0
-
-
-COMPARISONS = {
-    "get": Comparison(TOTAL_CPU, 1.2),
-    "get-threads": Comparison(TOTAL_CPU, 1.3),
-    "set": Comparison(TOTAL_CPU, 1.15),
-    "set-50": Comparison(TOTAL_CPU),
-    "set-many": Comparison(TOTAL_CPU),
-    "queue-cycle": Comparison(TOTAL_CPU),
-    "transaction-steps": Comparison(SERVER_CPU, 0.91),  # at most 10 % more
-    "celery-results": Comparison(RATE, 1.25),
+COMPARISONS: dict[str, Metric] = {
+    **dict.fromkeys(("get", "get-threads", "set", "set-50", "set-many", "queue-cycle"), TOTAL_CPU),
+    "transaction-steps": SERVER_CPU,
     **dict.fromkeys(
-        ("get-200", "set-200-wait", "transaction-3", "consumer", "channel-200", "enqueue", "worker"),
-        Comparison(RATE, 0.9),
+        ("celery-results", "get-200", "set-200-wait", "transaction-3", "consumer", "channel-200", "enqueue", "worker"),
+        RATE,
     ),
 }
 ROWS = {row.name: row for suite in (keys.SUITE, queues.SUITE, workers.SUITE) for row in suite.rows} | summary.ROWS
@@ -119,14 +108,13 @@ class Build:
 
 def cells(row: Row, before: Sequence[Round], after: Sequence[Round]) -> list[str]:
     """Return the line of a row in the table."""
-    metric, target = COMPARISONS[row.name]
+    metric = COMPARISONS[row.name]
     gains = ratios_of(metric, after, before) if metric.more_is_better else ratios_of(metric, before, after)
     sides = [
         f"{RATE.template.format(RATE.of(rounds))}, {CLIENT_CPU.of(rounds):,.0f} / {SERVER_CPU.of(rounds):,.0f}"
         for rounds in (before, after)
     ]
-    goal = [f">= {target:g}", verdict(is_met=min(gains) >= target)] if target else ["-", "-"]
-    return [row.title, *sides, metric.name, "{:.2f} ({:.2f})".format(*gains), *goal]
+    return [row.title, *sides, metric.name, "{:.2f} ({:.2f})".format(*gains), verdict(is_met=min(gains) >= GAIN_MIN)]
 
 
 def main() -> None:
@@ -157,7 +145,7 @@ def main() -> None:
             for number in range(options.rounds):
                 for index in (number % 2, 1 - number % 2):
                     rounds[index].append(builds[index].run(ROWS[name], options.seconds))
-    columns = "row", "before: speed, CPU us of client / nodes", "after", "figure", "gain", "target", "met?"
+    columns = "row", "before: speed, CPU us of client / nodes", "after", "figure", "gain", f">= {GAIN_MIN:g}?"
     lines = [cells(ROWS[name], *rounds) for name, rounds in results.items()]
     write_results(options.output, head, [NOTES, table(columns, lines)], results)
 

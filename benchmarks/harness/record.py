@@ -16,6 +16,7 @@ from timeit import repeat
 
 import zmq
 
+import gimmal
 from benchmarks.servers import NotInstalledError, version_of
 from gimmal.wire import codec
 
@@ -47,7 +48,7 @@ def facts() -> dict[str, str]:
             versions.append(f"{program} {version_of(program)}")
     versions += [path.name.replace("-", " ") for path in Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*")]
     return {
-        "gimmal": f"{version('gimmal')}, {'compiled' if is_compiled else 'not compiled'}",
+        "gimmal": f"{gimmal.__version__}, {'compiled' if is_compiled else 'not compiled'}",
         "command": f"`python {' '.join(sys.orig_argv[1:])}` at {datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
         "machine": f"{processors()}, Linux {platform.release()}, load {os.getloadavg()[0]:.1f}",
         "disk": f"syncs an appended page in {_sync_ms():.2f} ms",
