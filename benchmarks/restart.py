@@ -20,7 +20,7 @@ TIMEOUT_S = 60.0
 _VALUE = bytes(100)
 _BATCH = 5_000
 _MB = 1_000_000
-_JOB_BYTES_MAX = 50_000
+_JOB_BYTES_MAX = 4_000
 """If the log grows by more than this during one job, the node is rewriting it."""
 
 
