@@ -46,6 +46,7 @@ _COPY_AGE_MAX_S: Final = 5.0
 _DIVERGED_VOTER: Final = re.compile(
     r"node (\S+) (has committed entry|is a second leader|stops, because its journal|is shut out, because the meta)"
 )
+_SHUT_OUT: Final = re.compile(r"node (\S+) at \S+ is shut out, and its replicas may have acknowledged writes")
 
 
 class Disasters:
@@ -205,6 +206,8 @@ class Disasters:
             self._check_leases()
         hosts = [host for host in self._world.hosts if host.group == HOME]
         diverged = self._diverged()
+        if self.kind == kinds.OLD_VOTER:  # no leader compares the log of a node whose name an impostor has taken
+            diverged += [found[1] for text in self._world.errors if (found := _SHUT_OUT.match(text))]
         receipts = [key for key in self._workload.receipts() if encode_key(key) not in self._overwritten]
         self._stop(hosts)
         has_all_disks = self.kind != kinds.DISKS_LOST
