@@ -143,11 +143,11 @@ class ClusterReport:
 
     @property
     def divergence(self) -> str:
-        """Which replicas keep acknowledged writes that their leaders lack, and what to do; else empty."""
+        """Which replicas keep confirmed writes that their leaders lack, and what to do; else empty."""
         found = [f"{node.name} in {text}" for node in self.nodes if (text := node.status.get("diverged_partitions"))]
         if not found:
             return ""
-        return f"replicas diverged: the leaders lack acknowledged writes of {'; of '.join(found)}. {DIVERGED_ADVICE}"
+        return f"replicas diverged: the leaders lack confirmed writes of {'; of '.join(found)}. {DIVERGED_ADVICE}"
 
     @property
     def shut_out(self) -> str:

@@ -33,7 +33,7 @@ class Findings(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the backup is known to have every acknowledged write up to one moment."""
+        """Whether the backup is known to have every confirmed write up to one moment."""
         return _is_complete(self.salvage, self.surveys)
 
     def partitions_with(self, doubt: Doubt) -> list[int]:

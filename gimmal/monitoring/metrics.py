@@ -74,7 +74,7 @@ _FROM_STATUS: Final = {
     "partitions_led": ("partitions_led", "Partitions that the node leads."),
     "partitions_held": ("replicas", "Replicas on the node."),
     "partitions_under_replicated": ("partitions_under_replicated", "Partitions here that lack an in-sync replica."),
-    "replicas_diverged": ("replicas_diverged", "Replicas here with acknowledged writes that their leader lacks."),
+    "replicas_diverged": ("replicas_diverged", "Replicas here with confirmed writes that their leader lacks."),
     "writes_slowed": ("writes_slowed_total", "Writes that have waited for a follower that was catching up."),
     "catch_ups_restarted": ("catch_ups_restarted_total", "Times that a follower had to begin its catch-up again."),
     "without_leader": ("partitions_without_leader", "Partitions of the cluster that have no leader."),

@@ -54,7 +54,7 @@ groups:
         expr: gimmal_replicas_diverged > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} replicas on {{ $labels.instance }} have acknowledged writes that their leaders lack."
+          summary: "{{ $value }} replicas on {{ $labels.instance }} have confirmed writes that their leaders lack."
           description: "Stop the clients, keep all data directories, and see docs/how-to/recovery.md."
 
       - alert: GimmalPartitionsWithoutLeader

@@ -1,6 +1,6 @@
 """`gimmal recover` and `gimmal unsafe-elect` make partitions available again that have no complete replica.
 
-Both can lose acknowledged writes, so both need an explicit decision. `recover` changes something only with
+Both can lose confirmed writes, so both need an explicit decision. `recover` changes something only with
 `--accept-loss`, and only partitions that have not changed since it compared their replicas. `unsafe-elect` needs the
 name of the new leader. In a terminal, both also ask for confirmation.
 """

@@ -34,10 +34,10 @@ def growth(report: Report, cluster: LocalCluster, client: Client) -> None:
             lambda: _replicas_in_sync(client),
         )
         increments.wait_for(_INCREMENTS)
-    report.say(f"longest time without an acknowledged increment: {1000 * increments.longest_pause_s:,.0f} ms")
+    report.say(f"longest time without a confirmed increment: {1000 * increments.longest_pause_s:,.0f} ms")
     report.check("no increment failed", [], increments.errors)
     report.check(
-        f"the counter grew by {increments.count:,}, the number of acknowledged increments",
+        f"the counter grew by {increments.count:,}, the number of confirmed increments",
         before + increments.count,
         client.get("visits"),
     )

@@ -33,27 +33,27 @@ class Increments(Load):
 
     def __init__(self, cluster: LocalCluster) -> None:
         super().__init__(cluster, clients=_WRITERS)
-        self._acknowledged_at_s: list[float] = []
+        self._confirmed_at_s: list[float] = []
 
     def step(self, client: Client) -> None:
         client.incr("visits")
-        self._acknowledged_at_s.append(time.monotonic())
+        self._confirmed_at_s.append(time.monotonic())
 
     @property
     def count(self) -> int:
-        """The number of acknowledged increments."""
-        return len(self._acknowledged_at_s)
+        """The number of confirmed increments."""
+        return len(self._confirmed_at_s)
 
     @property
     def longest_pause_s(self) -> float:
-        """The longest time between two acknowledgements, in seconds."""
-        at_s = sorted(self._acknowledged_at_s)
+        """The longest time between two confirmations, in seconds."""
+        at_s = sorted(self._confirmed_at_s)
         return max((later - earlier for earlier, later in pairwise(at_s)), default=0.0)
 
     def wait_for(self, more: int) -> None:
-        """Wait for `more` further acknowledgements, or until there has been none for 30 s."""
+        """Wait for `more` further confirmations, or until there has been none for 30 s."""
         enough, started_at_s = self.count + more, time.monotonic()
-        while self.count < enough and time.monotonic() < max([started_at_s, *self._acknowledged_at_s]) + TIMEOUT_S:
+        while self.count < enough and time.monotonic() < max([started_at_s, *self._confirmed_at_s]) + TIMEOUT_S:
             time.sleep(_POLL_INTERVAL_S)
 
 
@@ -192,10 +192,10 @@ def failover(report: Report, cluster: LocalCluster, client: Client) -> None:
         increments.wait_for(_INCREMENTS_EACH)
         cluster.kill(killed)
         increments.wait_for(_INCREMENTS_EACH)
-    report.say(f"longest time without an acknowledged increment: {1000 * increments.longest_pause_s:,.0f} ms")
+    report.say(f"longest time without a confirmed increment: {1000 * increments.longest_pause_s:,.0f} ms")
     report.check("no increment failed", [], increments.errors)
     report.check(
-        f"the counter grew by {increments.count:,}, the number of acknowledged increments",
+        f"the counter grew by {increments.count:,}, the number of confirmed increments",
         before + increments.count,
         client.get("visits"),
     )

@@ -18,7 +18,7 @@ _ERROR: Final = "disk quota exceeded"
 
 
 def failure_of_all_nodes(report: Report, cluster: LocalCluster) -> None:
-    """Kill all nodes during increments, start them again, and check every acknowledged operation."""
+    """Kill all nodes during increments, start them again, and check every confirmed operation."""
     with cluster.connect(timeout=_TIMEOUT_S) as client:
         items = {f"item:{number}": f"value {number}" for number in range(_KEYS)}
         client.set_many(items)
@@ -41,7 +41,7 @@ def failure_of_all_nodes(report: Report, cluster: LocalCluster) -> None:
             increments.wait_for(_INCREMENTS)
         report.check("no increment failed", [], increments.errors)
         report.check(
-            f"the counter is {increments.count:,}, the number of acknowledged increments",
+            f"the counter is {increments.count:,}, the number of confirmed increments",
             increments.count,
             client.get("visits"),
         )

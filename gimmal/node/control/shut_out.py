@@ -2,9 +2,9 @@
 
 Such a node is *shut out*, usually because another process has taken its name. The cluster sends everything for that
 name to the other process. So no leader compares the logs of the node with its own, and none can notice that it lacks
-acknowledged writes. The requests to register are the only sign of these replicas. A node is also shut out if the meta
+confirmed writes. The requests to register are the only sign of these replicas. A node is also shut out if the meta
 group has forgotten its last incarnation, as after a voter's journal was replaced by an old copy. If it could register,
-a leader might truncate its last acknowledged writes as uncommitted.
+a leader might truncate its last confirmed writes as uncommitted.
 
 The leader of the meta group cannot tell from a request whether the replicas have such writes, so it reports each of
 these nodes. It stores nothing: the nodes repeat their requests, and the next leader learns of them in the same way.
@@ -86,7 +86,7 @@ class ShutOutNodes:
 def _forgotten_run_text(member: Registration) -> str:
     return (
         f"node {member.name} is shut out, because the meta group has forgotten its last run. A voter probably uses an "
-        f"old copy of its data directory. Keep the data directory at {member.peer}, which may have acknowledged writes "
+        f"old copy of its data directory. Keep the data directory at {member.peer}, which may have confirmed writes "
         "that the cluster lacks. See docs/how-to/recovery.md#replicas-have-diverged"
     )
 
@@ -105,7 +105,7 @@ def _conflict_text(nodes: Mapping[str, NodeRow], member: Registration, restored:
             f"purpose, stop the node at {member.peer} instead"
         )
     return reason and (
-        f"node {member.name} at {member.peer} is shut out, and its replicas may have acknowledged writes that the "
+        f"node {member.name} at {member.peer} is shut out, and its replicas may have confirmed writes that the "
         f"cluster lacks: {reason}. Keep the data directory at {member.peer}. When that node has registered, the "
         "cluster uses its replicas, or reports that they have diverged. See docs/how-to/recovery.md"
     )

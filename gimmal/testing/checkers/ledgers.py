@@ -1,4 +1,4 @@
-"""Test checkers that find lost or duplicate writes: they compare a counter or a set with the acknowledged operations.
+"""Test checkers that find lost or duplicate writes: they compare a counter or a set with the confirmed operations.
 
 Their cost grows linearly, so they can check any number of concurrent operations. Use `leave_open` for
 operations whose outcome is unknown. Ledgers are thread-safe.
@@ -57,7 +57,7 @@ class CounterResult:
 
 
 class CounterLedger:
-    """Checks that a counter has every acknowledged increment, and none twice.
+    """Checks that a counter has every confirmed increment, and none twice.
 
     Record each increment, and call `check` with the final value. The counter begins at `start`, and each increment is
     at least 1. All times are seconds from the same monotonic clock.
@@ -153,7 +153,7 @@ class SetResult:
     """The result of `SetLedger.check`.
 
     - `elements`: number of elements in the store.
-    - `lost`: acknowledged elements that are missing.
+    - `lost`: confirmed elements that are missing.
     - `phantoms`: elements that were never written.
     - `undead`: elements that exist although every attempt to write them was refused.
     - `duplicates`: elements that exist more than once.
@@ -174,7 +174,7 @@ class SetResult:
         raise_for(
             f"the set has {self.elements} elements",
             {
-                "acknowledged but missing": self.lost,
+                "confirmed but missing": self.lost,
                 "present but never written": self.phantoms,
                 "present although refused": self.undead,
                 "present more than once": self.duplicates,
@@ -185,7 +185,7 @@ class SetResult:
 class SetLedger:
     """Checks that nothing is lost or invented among elements that are written once, such as keys set with `nx`.
 
-    The elements must never be removed. If you record several attempts to write one, an acknowledged attempt counts
+    The elements must never be removed. If you record several attempts to write one, a confirmed attempt counts
     before one with an unknown outcome, and that before a refused one.
 
     Example:

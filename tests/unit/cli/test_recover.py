@@ -180,7 +180,7 @@ def test_diverged_replicas_are_reported_with_disaster_recovery(
     nodes.diverged = "b"
     status, output, errors = gimmal("recover", *words)
     assert status == 1
-    assert "acknowledged writes of b in partition 3" in output + errors
+    assert "confirmed writes of b in partition 3" in output + errors
     assert SEE_DISASTER_RECOVERY in output + errors
 
 

@@ -426,7 +426,7 @@ def test_diverged_replicas_fail_the_checks(nodes: Nodes, capsys: pytest.CaptureF
     nodes.statuses["n2:1"] = status_of("n2", diverged_partitions="partitions 0, 3")
     assert main([command]) == 1
     output = " ".join(capsys.readouterr().out.split())
-    assert "replicas diverged: the leaders lack acknowledged writes of n2 in partitions 0, 3." in output
+    assert "replicas diverged: the leaders lack confirmed writes of n2 in partitions 0, 3." in output
     assert "--from-data-dir" in output
 
 

@@ -105,7 +105,7 @@ def test_every_fault_of_a_set_is_reported() -> None:
         result.raise_if_wrong()
     assert str(caught.value).splitlines() == [
         "the set has 4 elements",
-        "  acknowledged but missing: 1: 'a'",
+        "  confirmed but missing: 1: 'a'",
         "  present but never written: 1: 'd'",
         "  present although refused: 1: 'c'",
         "  present more than once: 1: 'b'",

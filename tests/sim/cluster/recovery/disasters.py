@@ -48,7 +48,7 @@ _COPY_AGE_MAX_S: Final = 5.0
 _DIVERGED_VOTER: Final = re.compile(
     r"node (\S+) (has committed entry|is a second leader|stops, because its journal|is shut out, because the meta)"
 )
-_SHUT_OUT: Final = re.compile(r"node (\S+) at \S+ is shut out, and its replicas may have acknowledged writes")
+_SHUT_OUT: Final = re.compile(r"node (\S+) at \S+ is shut out, and its replicas may have confirmed writes")
 
 
 class Disasters:

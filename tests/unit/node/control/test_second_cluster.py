@@ -63,7 +63,7 @@ def test_a_first_node_bootstraps_when_the_other_cluster_has_ended() -> None:
 def test_a_second_cluster_stops_at_a_late_invitation_and_does_not_serve_after_a_restart() -> None:
     node = Node(is_durable=True)
     node.wait(2)
-    with pytest.raises(SecondCluster, match=r"Writes that it has acknowledged .* --join b:7701,c:7701"):
+    with pytest.raises(SecondCluster, match=r"Writes that it has confirmed .* --join b:7701,c:7701"):
         invite(node)
     again = Node(process=2, journal=node.journal, is_durable=True)
     again.wait(0.9 * INVITED_WITHIN_S)
