@@ -82,11 +82,13 @@ class Keys:
 
     def live(self, key: bytes, now_ms: int) -> bytes | None:
         """Return the record of a key, or None. An expired key is removed."""
-        record = self.records.get(key)
-        if record is not None and self.expires_at_ms.length and self.has_expired(key, now_ms):
+        if self.expires_at_ms.length:
+            self.remove_if_expired(key, now_ms)
+        return self.records.get(key)
+
+    def remove_if_expired(self, key: bytes, now_ms: int) -> None:
+        if self.has_expired(key, now_ms):
             self.remove(key)
-            return None
-        return record
 
     def has_expired(self, key: bytes, now_ms: int) -> bool:
         """Return whether a key has reached its expiry time, but has not been removed yet."""
@@ -98,18 +100,18 @@ class Keys:
         for keys, records, times, marks, _ in self.table.rows():
             yield from zip(keys, records, times, marks, strict=True)
 
-    def put(self, key: bytes, old: bytes | None, record: bytes) -> None:
-        """Store a record in place of `old`. The key's expiry time does not change."""
-        if old is None:
+    def put(self, key: bytes, record: bytes) -> bool:
+        """Store the record of a key, and return whether it had one. The key's expiry time does not change."""
+        old_length = self.records.overwrite(key, record)
+        if not old_length:
             self.table.add(key, record)
             self.databases.add(key, 1)
             self.footprint.count_key(key, 1, record_bytes(key, record), is_cache=False)
-        else:
-            self.records.put(key, record)
-            if len(record) != len(old):
-                self._count(key, 0, len(record) - len(old))
+        elif len(record) != old_length:
+            self._count(key, 0, len(record) - old_length)
         if self.on_change is not None:
             self.on_change(key)
+        return old_length > 0
 
     def add(self, key: bytes, record: bytes, at_ms: int, *, is_cache: bool) -> None:
         """Add a key of another state, with its expiry time or 0, and with its mark. Nobody is told."""
@@ -145,7 +147,7 @@ class Keys:
         at_ms, is_cache, found = self.expires_at_ms.get(key), key in self.cache, self.collections.take(key)
         if destination in self.records:
             self.remove(destination)
-        self.put(destination, None, record)
+        self.put(destination, record)
         if found is not None:
             self.collections.put(destination, found)
             self._count(key, 0, -found.size_bytes)

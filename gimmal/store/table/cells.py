@@ -25,8 +25,8 @@ class Cells(Generic[V]):
     def get(self, slot: int) -> V:
         raise NotImplementedError
 
-    def put(self, slot: int, value: V) -> bool:
-        """Set the value of a slot, and return whether it had one."""
+    def put(self, slot: int, value: V) -> int:
+        """Set the value of a slot. Return the length of its old one, where a number has 1, or 0 if it had none."""
         raise NotImplementedError
 
     def values(self) -> list[V]:
@@ -50,9 +50,9 @@ class NumberCells(Cells[int]):
     def get(self, slot: int) -> int:
         return self._numbers[slot]
 
-    def put(self, slot: int, value: int) -> bool:
+    def put(self, slot: int, value: int) -> int:
         old, self._numbers[slot] = self._numbers[slot], value
-        return old != 0
+        return 1 if old else 0
 
     def values(self) -> list[int]:
         return self._numbers.tolist()
@@ -88,29 +88,30 @@ class BytesCells(Cells[bytes]):
     def get(self, slot: int) -> bytes:
         span: int = self._spans[slot]
         start, length = span >> _LENGTH_BITS, span & _LENGTH_MASK
-        return bytes(self._data[start : start + length]) if length else self._long.get(slot, b"")
+        return b"" + self._data[start : start + length] if length else self._long.get(slot, b"")  # `bytes()` is slower
 
-    def put(self, slot: int, value: bytes) -> bool:
+    def put(self, slot: int, value: bytes) -> int:
         span: int = self._spans[slot]
         start, old_length, length = span >> _LENGTH_BITS, span & _LENGTH_MASK, len(value)
-        had_value = old_length > 0 or self._long.pop(slot, None) is not None
+        fits = 0 < length <= old_length and not self._is_shared
+        if fits:
+            self._data[start : start + length] = value
+            if length == old_length:
+                return length
+        replaced_length = old_length or len(self._long.pop(slot, b""))
         if length > INLINE_BYTES_MAX:
             self._long[slot], length = value, 0
-        elif length > old_length or (length and self._is_shared):
+        elif length and not fits:
             self._unused_bytes += length
             start = len(self._data)
             self._data += value
-        elif length:
-            self._data[start : start + length] = value
-            if length == old_length:
-                return True
         self._spans[slot] = start << _LENGTH_BITS | length
         self._unused_bytes += old_length - length
         # A buffer stays shared when the other copies are gone, so its gaps have to be closed sooner.
         is_wasteful = (8 if self._is_shared and length else 3) * self._unused_bytes > len(self._data)
         if is_wasteful and self._unused_bytes >= UNUSED_BYTES_MIN:
             self._fill(self.values())
-        return had_value
+        return replaced_length
 
     def values(self) -> list[bytes]:
         data = bytes(self._data)

@@ -160,6 +160,18 @@ class BytesColumn(Column[bytes]):
     def _new_cells(self, values: list[bytes]) -> Cells[bytes]:
         return BytesCells(self._token, values)
 
+    def overwrite(self, key: bytes, value: bytes) -> int:
+        """Set the value of a key, and return the length of its old one, which is cheaper than to read it.
+
+        Return 0 for a key that the table lacks, which gets no value. All keys of the table must have one.
+        """
+        old = self.recent.get(key)
+        if old is not None:
+            self.recent[key] = value
+            return len(old)
+        place = self._index.find(key) if self._cells else RECENT
+        return self._own(place >> SLOT_BITS).put(place & SLOT_MASK, value) if place else 0
+
 
 class MarkColumn(Column[int]):
     """A column in which each value is 1."""

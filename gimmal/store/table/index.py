@@ -20,13 +20,13 @@ _BUCKETS_PER_PAGE: Final = 8
 _ENTRY_BYTES: Final = 8
 _TAG_MASK: Final = (1 << 32) - 1
 _pack_entry: Final = struct.Struct("<II").pack
-_pack_tag: Final = struct.Struct("<I").pack
+_unpack_place: Final = struct.Struct("<4xI").unpack_from
 
 
 class Index:
     """The `pages` of a table by their numbers, the oldest first, and the places of their keys."""
 
-    __slots__ = ("_buckets", "_last_key", "_last_place", "_mask", "length", "pages")
+    __slots__ = ("_buckets", "_is_in_order", "_last_key", "_last_place", "_mask", "length", "pages")
 
     def __init__(self) -> None:
         self.pages: dict[int, Names] = {}
@@ -34,8 +34,9 @@ class Index:
         self._buckets = [b""]
         self._mask = 0  # the lowest number of the form 2**n - 1 that is at least that of the last bucket
         # A command asks several columns for the same key.
-        self._last_key = b""
+        self._last_key: bytes | None = None
         self._last_place = RECENT
+        self._is_in_order = False  # the last key was the neighbour of the one before
 
     def copy(self) -> "Index":
         copy = Index()
@@ -54,24 +55,33 @@ class Index:
         return number if number < len(self._buckets) else tag & (self._mask >> 1)
 
     def find(self, key: bytes) -> int:
-        """Return the place of a key, or `RECENT` if it is in no page."""
+        """Return the place of a key, or `RECENT` if it is in no page.
+
+        Keys often come in the order of the table: from a scan, for their expiry, or in a batch that is written again.
+        While they do, the next slot is tried first.
+        """
         if key is self._last_key:
             return self._last_place
-        tag = hash(key) & _TAG_MASK
-        bucket = self._buckets[self._bucket_of(tag)]
-        wanted: bytes = _pack_tag(tag)
-        at: int = bucket.find(wanted)
-        place = RECENT
-        while at >= 0:
-            if not at % _ENTRY_BYTES:
-                found = bucket[at + 4] | bucket[at + 5] << 8 | bucket[at + 6] << 16 | bucket[at + 7] << 24
-                if self.pages[found >> SLOT_BITS].key_at(found & SLOT_MASK) == key:
-                    place = found
-                    break
-            at = bucket.find(wanted, at + 1)
+        place = self._last_place + 1
+        names = self.pages.get(place >> SLOT_BITS) if self._is_in_order else None
+        if names is None or not names.has_at(place & SLOT_MASK, key):
+            found = self._look_up(key)
+            self._is_in_order, place = found == place, found
         self._last_key = key
         self._last_place = place
         return place
+
+    def _look_up(self, key: bytes) -> int:
+        tag = hash(key) & _TAG_MASK
+        bucket, wanted = self._buckets[self._bucket_of(tag)], tag.to_bytes(4, "little")
+        at: int = bucket.find(wanted)
+        while at >= 0:
+            if not at % _ENTRY_BYTES:
+                place: int = _unpack_place(bucket, at)[0]
+                if self.pages[place >> SLOT_BITS].has_at(place & SLOT_MASK, key):
+                    return place
+            at = bucket.find(wanted, at + 1)
+        return RECENT
 
     def add(self, page: int, keys: list[bytes], *, checks: bool = False) -> bool:
         """Add a page with these keys. It takes the position of the page with the same number, or else the last.
@@ -80,7 +90,7 @@ class Index:
         """
         self.pages[page] = Names.of(page, keys)
         self.length += len(keys)
-        self._last_key, self._last_place = b"", RECENT
+        self._last_key = None
         while self.length > KEYS_PER_BUCKET * len(self._buckets):
             self._split()
         buckets, place, are_new = self._buckets, page << SLOT_BITS, True
@@ -90,8 +100,7 @@ class Index:
             number = self._bucket_of(tag)
             bucket = buckets[number]
             if checks and bucket.find(entry[:4]) >= 0:
-                are_new = are_new and not self.find(key)
-                self._last_key, self._last_place = b"", RECENT  # it gets a place now
+                are_new = are_new and not self._look_up(key)
             buckets[number] = bucket + entry
             place += 1
         return are_new
@@ -107,7 +116,7 @@ class Index:
             at = bucket.index(entry, at + 1)
         self._buckets[number] = bucket[:at] + bucket[at + _ENTRY_BYTES :]
         self.length -= 1
-        self._last_key, self._last_place = b"", RECENT
+        self._last_key = None
         if self._mask and 2 * self.length < KEYS_PER_BUCKET * len(self._buckets):
             self._merge()
 

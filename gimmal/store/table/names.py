@@ -38,6 +38,11 @@ class Names:
         ends = self._ends
         return self._data[ends[slot] : ends[slot + 1]]
 
+    def has_at(self, slot: int, key: bytes) -> bool:
+        """Return whether a key is in a slot, which need not exist."""
+        ends, is_used = self._ends, self.is_used
+        return slot < len(is_used) and is_used[slot] == 1 and self._data[ends[slot] : ends[slot + 1]] == key
+
     def _by_slot(self) -> list[bytes]:
         data = self._data
         return [data[start:end] for start, end in pairwise(self._ends)]

@@ -38,6 +38,10 @@ class Model:
         column, expected = getattr(self.table, name), self.dicts[name]
         if name != "records" and self.rng.random() < 0.3:
             assert column.remove(key) == (expected.pop(key, None) is not None)
+        elif name == "records" and self.rng.random() < 0.5:
+            value = self._value(name)
+            assert (column.overwrite(b"missing", value), column.overwrite(key, value)) == (0, len(expected[key]))
+            expected[key] = value
         else:
             value = self._value(name)
             assert column.put(key, value) == (key not in expected)
@@ -153,6 +157,15 @@ def filled(length):
     for number in range(length):
         table.add(b"%d" % number, b"record")
     return table
+
+
+def test_keys_that_are_read_in_their_order_do_not_lead_to_a_removed_neighbour():
+    table, keys = filled(600), [b"%d" % number for number in range(600)]
+    for key in keys[5::50]:
+        table.remove(key)
+    assert table.records.get_many(keys) == tuple(None if key in keys[5::50] else b"record" for key in keys)
+    assert table.records.get_many([*keys[:3], b"other"])[-1] is None
+    assert [table.records.overwrite(key, b"new") for key in keys[:7]] == [6, 6, 6, 6, 6, 0, 6]
 
 
 @pytest.mark.slow
