@@ -3,6 +3,7 @@
 VERSION chooses the release: the second one adds a field and a job. The shop changes no setting of gimmal or RQ.
 """
 
+import asyncio
 import hashlib
 import os
 import signal
@@ -136,6 +137,26 @@ if VERSION > 1:
     async def wrap_gift(tx: gimmal.AsyncTransaction, order: Order) -> None:
         assert order.basket == payload_of(order.name)
         tx.incr(f"applied:{order.name}")
+
+
+@app.job
+async def send_parcel(name: str, *, has_fallback: bool) -> None:
+    """Ask two carriers, of which one fails at the first attempt. Without a fallback, that attempt fails too."""
+
+    async def ask_carrier(*, is_down: bool) -> None:
+        await asyncio.sleep(0.01 if is_down else 0.05)  # by then, the job waits at the end of its group
+        if is_down:
+            raise ConnectionError("the carrier is down")
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ask_carrier(is_down=app.message.attempts == 1))
+            group.create_task(ask_carrier(is_down=False))
+    except* ConnectionError:
+        journal.add("group failed", name, "caught" if has_fallback else "raised")
+        if not has_fallback:
+            raise
+    journal.add("shipped", name)
 
 
 @app.periodic(every=5)

@@ -10,7 +10,7 @@ from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, U
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
 STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
-STEADY_CALLS += ("chat", "submit")
+STEADY_CALLS += ("chat", "submit", "ship")
 CALLS = (*STEADY_CALLS, "crawl")
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
@@ -57,6 +57,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *the_quiet_consumer_keeps_its_messages(journal),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
         *late_jobs_run(journal),
+        *task_groups_leave_their_consumer_working(journal),
         *tenants_share_the_workers(journal),
         *the_cache_saves_work(journal),
         *the_lock_has_one_holder(journal),
@@ -195,6 +196,19 @@ def late_jobs_run(journal: list[Entry]) -> Iterator[str]:
     yield from _listed("late jobs have never run", _names(journal, "inquire", LATE) - _names(journal, "offered", OK))
 
 
+def task_groups_leave_their_consumer_working(journal: list[Entry]) -> Iterator[str]:
+    """A new process would run the remaining jobs too, so the one with the failure has to complete another job."""
+    shipped = select(journal, "shipped")
+    yield from _listed(
+        "jobs with a task group have not ended", _names(journal, "ship", OK) - _names(shipped, "shipped", OK)
+    )
+    last_by_process = {one.process: one for one in shipped}
+    for way in ("caught", "raised"):
+        pairs = [(one, last_by_process.get(one.process, one)) for one in select(journal, "group failed", way)]
+        if not any(last.at_s > one.at_s and last.name != one.name for one, last in pairs):
+            yield f"no consumer has continued after a job had {way} the error of its task group"
+
+
 def tenants_share_the_workers(journal: list[Entry]) -> Iterator[str]:
     """Only jobs that have run once count: the queue may have given up on an earlier run that still went on."""
     runs = Counter(one.name for one in select(journal, "answer begins"))
@@ -310,7 +324,7 @@ def calls_fail_only_for_a_reason(journal: list[Entry], events: list[Event]) -> I
 def nothing_stands_still(journal: list[Entry], events: list[Event]) -> Iterator[str]:
     """Without this check, a shop that does nothing would pass most of the others."""
     first_s, last_s = min(event.start_s for event in events), max(event.end_s for event in events)
-    for kind in (*STEADY_CALLS, "schedule", "billed"):
+    for kind in (*STEADY_CALLS, "schedule", "billed", "shipped"):
         backlogs = _backlogs_that_stop(kind, events)
         for from_s, to_s in pairwise(sorted([first_s, *(one.at_s for one in select(journal, kind, OK)), last_s])):
             excused_s = sum(max(0.0, min(to_s, each.end_s) - max(from_s, each.start_s)) for each in backlogs)
@@ -337,7 +351,7 @@ def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:
 
 
 def _backlogs_that_stop(kind: str, events: list[Event]) -> list[Event]:
-    needs_workers = kind in ("order", "inquire", "chat", "mail", "schedule", "billed")
+    needs_workers = kind in ("order", "inquire", "chat", "mail", "ship", "schedule", "billed", "shipped")
     return [event for event in events if event.kind == WORKERS_AWAY and needs_workers]
 
 

@@ -45,6 +45,9 @@ JOURNAL = [
     Entry("subscribed", "news"),
     *(Entry(kind, name, OK, int(name)) for name in NAMES for kind in (*STEADY_CALLS, "schedule", "heard", "mailed")),
     *(Entry("billed", name, OK, second, process=second // 10) for second, name in enumerate(MEMBERS)),
+    *(Entry("shipped", name, OK, int(name)) for name in NAMES),
+    Entry("group failed", "40", "caught", 40),
+    Entry("group failed", "50", "raised", 49),
     Entry("killed", "worker", 1, 30),
     Entry("id of charge", "7", "0-1"),
     Entry("dead", "7 0-1", OK, 30),
@@ -114,6 +117,7 @@ def test_a_good_week_has_no_violation() -> None:
         ([Entry("answer begins", "2 busy3", ("b", 1)), Entry("answer begins", "2 quiet1", ("q", 2))], "1 of 2 chats"),
         ([Entry("chat", "new", LATE, 15)], "never written"),
         ([Entry("chat", "new", "AssertionError('a stream has skipped or repeated a word')")], "unexpected errors"),
+        ([Entry("ship", "new")], "task group have not ended"),
         ([Entry("mail", "new")], "RQ have not run"),
         ([Entry("login", "new")], "sessions are lost"),
         ([Entry("holds lock", "second", 2), Entry("holds lock", "first", 1)], "shared the lock"),
@@ -221,6 +225,15 @@ def test_direct_reads_have_to_reach_each_node_and_to_be_checked(
     journal = [Entry("late direct reads", node, count) for node, count in late.items()]
     journal += [Entry("checked reads", "view", counts) for counts in checked]
     assert violations_of_direct_reads(journal, ["n1", "n4"]) == expected
+
+
+@pytest.mark.parametrize("way", ["caught", "raised"])
+def test_a_consumer_has_to_outlast_a_failed_task_group(way: str) -> None:
+    journal = [one for one in JOURNAL if one.detail != way]
+    last_job = [Entry("group failed", "last", way, 60, process=7), Entry("shipped", "last", OK, 61, process=7)]
+    for added in ([], last_job):
+        (violation,) = violations_of_week(journal + added, EVENTS, CONTENTS)
+        assert f"had {way} the error" in violation
 
 
 def test_a_week_without_a_death_is_a_violation() -> None:

@@ -151,7 +151,7 @@ class Week:
     def summary(self) -> str:
         journal, events = self._production.journal.read(), self._happened
         lines = [f"{len(events)} events, of which {sum(any(map(one.overlaps, events)) for one in events)} overlapped"]
-        for kind in (*CALLS, "rendered", "schedule", "heard", "bank"):
+        for kind in (*CALLS, "rendered", "schedule", "heard", "bank", "group failed"):
             counts = Counter(one.detail for one in select(journal, kind))
             lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
         lines += [_summary_of_reads(journal), _summary_of_held_messages(journal)]

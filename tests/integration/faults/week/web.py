@@ -103,6 +103,10 @@ def chat(name: str) -> None:
             after = entry.id
 
 
+def ship(name: str) -> None:
+    application.send_parcel.enqueue(name, has_fallback=random.random() < 0.5)
+
+
 def mail(name: str) -> None:
     mails.enqueue(application.send_mail, name, payload_of(name), job_id=name)
 
@@ -223,7 +227,7 @@ def repeat(call: Callable[[str], None], every_s: float, during: Path | None = No
 def main() -> None:
     logging.basicConfig(format="%(asctime)s [%(process)d] %(message)s")
     steady = [(browse, 1), (order, 2), (inquire, 4), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
-    steady += [(notify, 2), (audit, 8), (view, 1), (chat, 4), (submit, 1), (submit, 1.1)]
+    steady += [(notify, 2), (audit, 8), (view, 1), (chat, 4), (submit, 1), (submit, 1.1), (ship, 4)]
     rushes = [(order, 0.2, SALE), (crawl, 0.2, CRAWLER)] * RUSH_THREADS
     threads = [threading.Thread(target=repeat, args=load) for load in (*steady, *rushes)]
     threads.append(threading.Thread(target=campaign))
