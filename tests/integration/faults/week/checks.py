@@ -12,6 +12,7 @@ from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
 STEADY_CALLS += ("chat", "submit", "ship")
 CALLS = (*STEADY_CALLS, "crawl")
+COMPLETE_COMPARISON_EVERY_S = 30.0  # on average; none is complete while a node is down or catches up
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
 JANITOR_LEASE_S = 4
@@ -66,6 +67,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *calls_fail_only_for_a_reason(journal, events),
         *nothing_stands_still(journal, events),
         *alerts_match_events(journal, events),
+        *replicas_stay_equal(journal, events),
         *nodes_fit_their_machines(journal),
     ]
 
@@ -343,6 +345,15 @@ def alerts_match_events(journal: list[Entry], events: list[Event]) -> Iterator[s
             lingers_s = _ALERT_LINGERS_S + _LOOKS_BACK_S.get(name, 0.0)
             unexplained -= {one for one in firing if _is_in(one, event, lingers_s)}
     yield from _listed("alerts have fired without a cause", {f"{one.name} {one.detail}" for one in unexplained})
+
+
+def replicas_stay_equal(journal: list[Entry], events: list[Event]) -> Iterator[str]:
+    """A comparison at the end would miss a difference that a later write or snapshot has removed."""
+    yield from _listed("partitions have had replicas that differ", _names(journal, "replicas differ", OK))
+    duration_s = max(event.end_s for event in events) - min(event.start_s for event in events)
+    complete = len(select(journal, "compared", OK))
+    if complete < duration_s / COMPLETE_COMPARISON_EVERY_S:
+        yield f"only {complete} comparisons of the replicas were complete in {duration_s:.0f} s"
 
 
 def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:

@@ -6,10 +6,8 @@ alert has fired.
 
 import itertools
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -17,6 +15,7 @@ from gimmal.admin.readiness import why_not_ready
 from tests.integration.faults.gauges import status_of
 from tests.integration.faults.week import plan
 from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
+from tests.integration.faults.week.background import repeating
 from tests.integration.faults.week.checks import violations_of_backup, violations_of_order
 from tests.integration.faults.week.journal import FULL, OK, select
 from tests.integration.faults.week.plan import Event, Kind
@@ -170,24 +169,15 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
 @contextmanager
 def _numbered_writes(production: Production, prefix: str) -> Iterator[None]:
     """Write numbered keys during a block, one at a time and across the partitions. Number 0 precedes the block."""
-    stopping = threading.Event()
+    numbers = itertools.count()
 
-    def write(number: int) -> None:
+    def write() -> None:
+        number = next(numbers)
         wait_for(lambda: production.db.set(f"{prefix}{number}", ""), f"write {number} is confirmed")
 
-    def keep_writing() -> None:
-        numbers = itertools.count(1)
-        while not stopping.wait(NUMBERED_WRITE_EVERY_S):
-            write(next(numbers))
-
-    write(0)
-    with ThreadPoolExecutor(1) as pool:
-        writing = pool.submit(keep_writing)
-        try:
-            yield
-        finally:
-            stopping.set()
-        writing.result()
+    write()
+    with repeating(write, NUMBERED_WRITE_EVERY_S):
+        yield
 
 
 def _wait_for_replicas(production: Production, node: str) -> None:

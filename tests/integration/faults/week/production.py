@@ -32,7 +32,7 @@ from tests.integration.faults.week.application import (
     payload_of,
 )
 from tests.integration.faults.week.checks import ZONES, Contents, Layout
-from tests.integration.faults.week.journal import Entry, Journal, select
+from tests.integration.faults.week.journal import OK, Entry, Journal, select
 from tests.integration.faults.week.quiet_consumer import QUEUE, QuietConsumer
 from tests.integration.monitoring.http_client import login, metric
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
@@ -367,6 +367,18 @@ class Production(Site):
         for name, pid in self.cluster.pids.items():
             with suppress(FileNotFoundError, ProcessLookupError):  # an event has just stopped it
                 self.journal.add("resident MiB", name, resident_mib(pid))
+
+    def compare_replicas(self) -> None:
+        """Do what `gimmal verify` does, and note the result. While a node is down, this compares the others."""
+        has_all_nodes = len(self.cluster.pids) == len(self.cluster.names)
+        try:
+            report = self.cluster.compare_replicas()
+        except gimmal.NoRoute:
+            self.journal.add("compared", "replicas", "interrupted")
+            return
+        for partition, digest_by_node in report.differing.items():
+            self.journal.add("replicas differ", f"{partition} {digest_by_node}")
+        self.journal.add("compared", "replicas", OK if has_all_nodes and report.is_good else "in part")
 
     def wait_for_next(self, kind: str, detail: Any, count: int = 1) -> None:
         """Wait until the journal has so many new entries."""

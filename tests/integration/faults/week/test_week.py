@@ -19,6 +19,7 @@ import pytest
 
 from gimmal.security import tls
 from tests.integration.faults.gauges import leftovers
+from tests.integration.faults.week.background import repeating
 from tests.integration.faults.week.checks import (
     CALLS,
     Contents,
@@ -35,6 +36,8 @@ from tests.integration.faults.week.production import LONG_PATIENCE_S, Production
 from tests.integration.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.on_request
+
+COMPARISON_PAUSE_S = 5.0
 
 
 @pytest.mark.slow
@@ -94,9 +97,10 @@ class Week:
             after = [thread for earlier, thread in threads.items() if event.excludes(earlier)]
             threads[event] = threading.Thread(target=self._carry_out, args=(event, after), daemon=True)
             threads[event].start()
-        while time.monotonic() < self._started_s + duration_s or len(self._happened) < len(plan):
-            self._production.observe()
-            time.sleep(2)
+        with self._checking("watching the week"), repeating(self._production.compare_replicas, COMPARISON_PAUSE_S):
+            while time.monotonic() < self._started_s + duration_s or len(self._happened) < len(plan):
+                self._production.observe()
+                time.sleep(2)
 
     def _carry_out(self, event: Event, after: list[threading.Thread]) -> None:
         time.sleep(event.start_s)
@@ -151,7 +155,7 @@ class Week:
     def summary(self) -> str:
         journal, events = self._production.journal.read(), self._happened
         lines = [f"{len(events)} events, of which {sum(any(map(one.overlaps, events)) for one in events)} overlapped"]
-        for kind in (*CALLS, "rendered", "schedule", "heard", "bank", "group failed"):
+        for kind in (*CALLS, "rendered", "schedule", "heard", "bank", "group failed", "compared"):
             counts = Counter(one.detail for one in select(journal, kind))
             lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
         lines += [_summary_of_reads(journal), _summary_of_held_messages(journal)]
