@@ -10,7 +10,7 @@ from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, U
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
 STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
-STEADY_CALLS += ("chat", "submit", "ship")
+STEADY_CALLS += ("chat", "submit", "ship", "shelve", "append")
 CALLS = (*STEADY_CALLS, "crawl")
 COMPLETE_COMPARISON_EVERY_S = 30.0  # on average; none is complete while a node is down or catches up
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
@@ -35,6 +35,7 @@ class Contents(NamedTuple):
     invoice_by_name: dict[str, int]
     apologies: dict[str, int]  # by the order and the id of the dead job
     members: int | None  # the steps that the long job has counted, once it has ended
+    digest_by_shelf: dict[str, str]
 
 
 class Layout(NamedTuple):
@@ -54,6 +55,8 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *jobs_have_met_faults(journal),
         *a_backup_has_met_writes(journal),
         *sessions_stay(journal, contents),
+        *violations_of_shelves(journal, contents),
+        *each_shelf_is_read(journal, contents),
         *_listed("reads have missed a confirmed write", _names(journal, "stale read", OK)),
         *the_quiet_consumer_keeps_its_messages(journal),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
@@ -91,6 +94,16 @@ def violations_of_order(restored: set[int]) -> list[str]:
     """
     missing = set(range(max(restored, default=0) + 1)) - restored
     return list(_listed("writes from before the instant of the backup are missing", map(str, missing)))
+
+
+def violations_of_shelves(journal: list[Entry], contents: Contents, since_s: float = math.inf) -> list[str]:
+    """Check that each shelf is as the last write has left it that was confirmed by `since_s`, or as a later one has."""
+    confirmed = {one.name: one for one in select(journal, "shelf has") if one.at_s < since_s}
+    begun = select(journal, "shelf may have") if since_s < math.inf else []  # at the end, no call is on its way
+    later = [one for one in begun if one.at_s > confirmed[one.name].at_s]
+    allowed = {(one.name, one.detail) for one in (*confirmed.values(), *later)}
+    wrong = (name for name, digest in contents.digest_by_shelf.items() if (name, digest) not in allowed)
+    return list(_listed("shelves do not have what was confirmed", wrong))
 
 
 def violations_of_zones(layout: Layout) -> list[str]:
@@ -235,6 +248,12 @@ def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
     yield from _listed("sessions are lost or damaged", _names(journal, "login", OK) - contents.sessions)
 
 
+def each_shelf_is_read(journal: list[Entry], contents: Contents) -> Iterator[str]:
+    """Later writes replace most members, so the data at the end would not show what was wrong during the week."""
+    yield from _listed("keys have differed from their confirmed writes", _names(journal, "wrong on shelf", OK))
+    yield from _listed("shelves were never read", contents.digest_by_shelf.keys() - _names(journal, "shelf read", OK))
+
+
 def the_quiet_consumer_keeps_its_messages(journal: list[Entry]) -> Iterator[str]:
     """No event excuses a second delivery. That takes a nack, an expired lease, or a lost consumer.
 
@@ -362,7 +381,7 @@ def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:
 
 
 def _backlogs_that_stop(kind: str, events: list[Event]) -> list[Event]:
-    needs_workers = kind in ("order", "inquire", "chat", "mail", "ship", "schedule", "billed", "shipped")
+    needs_workers = kind in ("order", "inquire", "chat", "mail", "ship", "append", "schedule", "billed", "shipped")
     return [event for event in events if event.kind == WORKERS_AWAY and needs_workers]
 
 

@@ -16,7 +16,7 @@ from tests.integration.faults.gauges import status_of
 from tests.integration.faults.week import plan
 from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
 from tests.integration.faults.week.background import repeating
-from tests.integration.faults.week.checks import violations_of_backup, violations_of_order
+from tests.integration.faults.week.checks import violations_of_backup, violations_of_order, violations_of_shelves
 from tests.integration.faults.week.journal import FULL, OK, select
 from tests.integration.faults.week.plan import Event, Kind
 from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, result_of, wait_for
@@ -143,9 +143,10 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
     file = directory / "backup.gimmal"
     prefix = f"{directory.name}:"
     with production.retrying:  # so each death is either in the journal, or a dead letter in the backup
-        before = production.journal.read()
+        before, began_s = production.journal.read(), time.monotonic()
         with _numbered_writes(production, prefix):
             production.run("backup", str(file))
+        after = production.journal.read()
     wait_for(lambda: production.db.delete_prefix(prefix) >= 0, "the numbered keys are deleted")
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
@@ -158,7 +159,8 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
             wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
         elsewhere.run_jobs_of_rq(NEWSLETTERS)
         assert select(elsewhere.journal.read(), "mailed"), "RQ has lost a job"
-        violations = violations_of_backup(before, elsewhere.contents(before))
+        restored = elsewhere.contents(before)
+        violations = violations_of_backup(before, restored) + violations_of_shelves(after, restored, began_s)
         numbers = {int(key.removeprefix(prefix)) for key in elsewhere.db.scan(prefix)}
         violations += violations_of_order(numbers)
         production.journal.add("restored in order", prefix, len(numbers))

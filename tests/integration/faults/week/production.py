@@ -19,10 +19,11 @@ import gimmal
 from gimmal.admin.readiness import risk_of_stopping, why_not_ready
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import HTTP_PASSWORD
+from gimmal.wire.limits import TIMEOUT_MAX_S
 from tests.contrib.gateway.gateway_process import gateway
 from tests.doc_pages import ROOT
 from tests.integration.faults.gauges import MIB, resident_mib, status_of
-from tests.integration.faults.week import application
+from tests.integration.faults.week import application, warehouse
 from tests.integration.faults.week.application import (
     ARTICLES,
     DRAFTS,
@@ -31,9 +32,11 @@ from tests.integration.faults.week.application import (
     listen_to_news,
     payload_of,
 )
+from tests.integration.faults.week.background import repeating
 from tests.integration.faults.week.checks import ZONES, Contents, Layout
 from tests.integration.faults.week.journal import OK, Entry, Journal, select
 from tests.integration.faults.week.quiet_consumer import QUEUE, QuietConsumer
+from tests.integration.faults.week.shelves import CALLS_BY_SHELF
 from tests.integration.monitoring.http_client import login, metric
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -237,6 +240,7 @@ class Site:
             invoice_by_name=below("shop.invoice:"),
             apologies=below("shop.apologies:"),
             members=self.db.get("shop.members"),
+            digest_by_shelf=warehouse.digests(self.db),
         )
 
 
@@ -252,6 +256,7 @@ class Production(Site):
             rq.Queue(NEWSLETTERS, client).enqueue(application.send_mail, "newsletter", payload_of("newsletter"))
         self.db.set_many(dict.fromkeys([*DRAFTS, *ARTICLES], ""))
         listen_to_news(self._services.enter_context(gimmal.connect(self.shop_url)), self.journal)  # for the whole week
+        self._start_warehouse()
         self._quiet_clients = stack.enter_context(ExitStack())
         url = self.url_for("courier", produce=[QUEUE], consume=[QUEUE])
         self._quiet_consumer = QuietConsumer(self._quiet_clients, url, self.journal)
@@ -308,6 +313,12 @@ class Production(Site):
     def finish_the_quiet_consumer(self) -> None:
         with self._quiet_clients:
             self._quiet_consumer.finish(self.cluster)
+
+    def _start_warehouse(self) -> None:
+        db = self._services.enter_context(gimmal.connect(self.shop_url, timeout=TIMEOUT_MAX_S))
+        for prefix in CALLS_BY_SHELF:
+            shelf = warehouse.Shelf(db, self.journal, prefix)
+            self._services.enter_context(repeating(shelf.write, warehouse.WRITE_PAUSE_S))
 
     def _replace_workers(self) -> None:
         with self._workers.pop_all():  # the old ones stop when the new ones run

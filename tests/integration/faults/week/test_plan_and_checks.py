@@ -1,9 +1,16 @@
 """The plan of a bad week has all events, and each of its checks can fail."""
 
-from itertools import combinations
+import math
+from itertools import combinations, islice
+from random import Random
+from typing import Any
 
 import pytest
 
+from gimmal.store.collection import SMALL_MEMBERS_MAX
+from gimmal.store.collection_table import UNPACKED_MAX
+from gimmal.store.sorted_map import BLOCK_MAX
+from gimmal.store.table.key_table import RECENT_MAX
 from tests.integration.faults.week.checks import (
     STEADY_CALLS,
     Contents,
@@ -11,6 +18,7 @@ from tests.integration.faults.week.checks import (
     violations_of_backup,
     violations_of_direct_reads,
     violations_of_order,
+    violations_of_shelves,
     violations_of_week,
     violations_of_zones,
 )
@@ -27,6 +35,7 @@ from tests.integration.faults.week.plan import (
     Event,
     draw_plan,
 )
+from tests.integration.faults.week.shelves import CALLS_BY_SHELF, Model, first_calls
 
 EVENTS = [Event(0, 20, WORKERS_AWAY), Event(10, 100, SLOW_DISK, "n2")]
 NAMES = [str(second) for second in range(100)]
@@ -40,6 +49,7 @@ CONTENTS = Contents(
     invoice_by_name=INVOICES,
     apologies={"7 0-1": 1},
     members=len(MEMBERS),
+    digest_by_shelf={"carts": "second"},
 )
 JOURNAL = [
     Entry("subscribed", "news"),
@@ -50,6 +60,11 @@ JOURNAL = [
     Entry("group failed", "50", "raised", 49),
     *(Entry("compared", "replicas", OK, second) for second in range(0, 100, 10)),
     *[Entry("compared", "replicas", "in part", 20)] * 10,
+    Entry("shelf has", "carts", "first", 10),
+    Entry("shelf may have", "carts", "second", 20),
+    Entry("shelf has", "carts", "second", 30),
+    Entry("shelf read", "carts", OK, 35),
+    Entry("shelf may have", "carts", "third", 40),
     Entry("killed", "worker", 1, 30),
     Entry("id of charge", "7", "0-1"),
     Entry("dead", "7 0-1", OK, 30),
@@ -139,6 +154,10 @@ def test_a_good_week_has_no_violation() -> None:
         ([Entry("stale read", "shop.views:7 was 1 after 2")], "missed a confirmed write"),
         ([Entry("rival got", "moves")], "delivered again"),
         ([Entry("held", "new"), Entry("ack of held", "new", "StaleLease()")], "could not be acknowledged"),
+        ([Entry("wrong on shelf", "carts:set:1")], "differed from their confirmed writes"),
+        ([Entry("shelf has", "carts", "third", 50)], "do not have what was confirmed"),
+        ([Entry("shelve", "carts", FULL, 15)], "should be room"),
+        ([Entry("append", "carts", FULL, 50)], "should be room"),
         ([Entry("replicas differ", "7")], "replicas that differ"),
         ([Entry("resident MiB", "n1", 300)], "more than 256 MiB"),
     ],
@@ -188,6 +207,29 @@ def test_a_subscriber_must_not_stay_silent_after_a_gap() -> None:
     added = [Entry("subscribed", "news", process=7), Entry("heard", "", "gap", 1, process=7)]
     (violation,) = violations_of_week(JOURNAL + added, EVENTS, CONTENTS)
     assert "subscriber 7 has heard nothing" in violation
+
+
+@pytest.mark.parametrize(
+    ("since_s", "allowed"),
+    [(15, "first second third"), (25, "first second third"), (35, "second third"), (math.inf, "second")],
+)
+def test_a_shelf_has_its_confirmed_writes_and_in_a_backup_perhaps_later_ones(since_s: float, allowed: str) -> None:
+    for digest in ("first", "second", "third", "damaged"):
+        contents = CONTENTS._replace(digest_by_shelf={"carts": digest})
+        assert (violations_of_shelves(JOURNAL, contents, since_s) == []) == (digest in allowed.split())
+
+
+def test_the_shelves_are_large_enough_for_each_form_of_data() -> None:
+    def filled(prefix: str) -> list[Any]:
+        model = Model()
+        for method, *arguments in islice(CALLS_BY_SHELF[prefix](prefix, Random(prefix), model), first_calls(prefix)):
+            getattr(model, method)(*arguments)
+        return list(model.contents().values())
+
+    (ranking,), (stock,), (ledger,), carts, prices = map(filled, CALLS_BY_SHELF)
+    assert min(map(len, (ranking, stock, ledger))) > 6 * BLOCK_MAX
+    assert len(carts) > sum(len(cart) <= SMALL_MEMBERS_MAX for cart in carts) > max(10 * UNPACKED_MAX, RECENT_MAX)
+    assert len(prices) > 4 * RECENT_MAX
 
 
 def test_a_backup_with_a_write_needs_all_earlier_ones() -> None:
@@ -253,6 +295,8 @@ def test_a_week_without_a_death_is_a_violation() -> None:
         ("killed", "after a kill"),
         ("restored in order", "no backup has a write"),
         ("compared", "only 3 comparisons"),
+        ("shelf read", "never read"),
+        ("shelve", "stood still"),
         ("joined", "has moved"),
         ("leader of held", "has moved"),
         ("ack of held", "could not be acknowledged"),

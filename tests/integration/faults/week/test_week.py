@@ -1,8 +1,8 @@
 """One application uses all parts of gimmal, while everything that goes wrong in a bad week happens in 15 minutes.
 
 The other fault tests take one part at a time. This one looks for faults where the parts meet. `application.py` and
-`web.py` are a shop, which `production.py` runs. `plan.py` draws the week, `events.py` makes it happen, and `checks.py`
-judges it by what the processes have noted in `journal.py`.
+`web.py` are a shop, which `production.py` runs, and `warehouse.py` writes its collections. `plan.py` draws the week,
+`events.py` makes it happen, and `checks.py` judges it by what the processes have noted in `journal.py`.
 
 `make faults-week` runs only this test.
 """
@@ -155,7 +155,7 @@ class Week:
     def summary(self) -> str:
         journal, events = self._production.journal.read(), self._happened
         lines = [f"{len(events)} events, of which {sum(any(map(one.overlaps, events)) for one in events)} overlapped"]
-        for kind in (*CALLS, "rendered", "schedule", "heard", "bank", "group failed", "compared"):
+        for kind in (*CALLS, "rendered", "schedule", "heard", "bank", "group failed", "compared", "shelf read"):
             counts = Counter(one.detail for one in select(journal, kind))
             lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
         lines += [_summary_of_reads(journal), _summary_of_held_messages(journal)]
