@@ -13,6 +13,7 @@ STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "annou
 STEADY_CALLS += ("chat", "submit", "ship", "shelve", "append")
 CALLS = (*STEADY_CALLS, "crawl")
 COMPLETE_COMPARISON_EVERY_S = 30.0  # on average; none is complete while a node is down or catches up
+COUNT_IN_BACKUP = 1_000_000  # more than a visitor reaches by itself
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
 JANITOR_LEASE_S = 4
@@ -44,6 +45,13 @@ class Layout(NamedTuple):
     zone_by_node: dict[str, str]
     voters: tuple[str, ...]
     replicas: list[tuple[str, ...]]
+
+
+class Visit(NamedTuple):
+    """What an increment has returned, at a site where a backup is restored."""
+
+    counter: str
+    result: int
 
 
 def violations_of_week(journal: list[Entry], events: list[Event], contents: Contents) -> list[str]:
@@ -94,6 +102,21 @@ def violations_of_order(restored: set[int]) -> list[str]:
     """
     missing = set(range(max(restored, default=0) + 1)) - restored
     return list(_listed("writes from before the instant of the backup are missing", map(str, missing)))
+
+
+def violations_of_restore(visits: list[Visit]) -> list[str]:
+    """Check that one client has counted up from 0, and from one instant on from the values of the backup."""
+    first = next((index for index, one in enumerate(visits) if one.result > COUNT_IN_BACKUP), len(visits))
+    if not 0 < first < len(visits):
+        return ["a client has not written both before and after the restore"]
+    wrong = []
+    for start, part in ((0, visits[:first]), (COUNT_IN_BACKUP, visits[first:])):
+        counts: Counter[str] = Counter()
+        for counter, result in part:
+            counts[counter] += 1
+            if result != start + counts[counter]:
+                wrong.append(f"{counter} with {result} for {start + counts[counter]}")
+    return list(_listed("writes have met neither the old data nor the whole backup", wrong))
 
 
 def violations_of_shelves(journal: list[Entry], contents: Contents, since_s: float = math.inf) -> list[str]:

@@ -16,10 +16,17 @@ from tests.integration.faults.gauges import status_of
 from tests.integration.faults.week import plan
 from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
 from tests.integration.faults.week.background import repeating
-from tests.integration.faults.week.checks import violations_of_backup, violations_of_order, violations_of_shelves
+from tests.integration.faults.week.checks import (
+    violations_of_backup,
+    violations_of_order,
+    violations_of_restore,
+    violations_of_shelves,
+)
 from tests.integration.faults.week.journal import FULL, OK, select
 from tests.integration.faults.week.plan import Event, Kind
 from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, result_of, wait_for
+from tests.integration.faults.week.visitors import COUNTERS_IN_BACKUP, visiting
+from tests.integration.waiting import PATIENCE_S
 
 BANK_OUTAGE_S = 45.0
 COUPONS = 8_000
@@ -138,10 +145,14 @@ def kill_a_node(production: Production, event: Event) -> None:
 
 
 def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
-    """Workers at the other site finish the restored jobs, so each earlier order takes effect once there too."""
+    """The other site has its own data, and a worker and visitors that run throughout the restore.
+
+    That worker finishes the restored jobs, so each earlier order takes effect once there too.
+    """
     directory = Path(tempfile.mkdtemp(prefix="elsewhere-", dir=production.directory))
     file = directory / "backup.gimmal"
     prefix = f"{directory.name}:"
+    wait_for(lambda: production.db.set_many(COUNTERS_IN_BACKUP), "the counters of the visitors are written")
     with production.retrying:  # so each death is either in the journal, or a dead letter in the backup
         before, began_s = production.journal.read(), time.monotonic()
         with _numbered_writes(production, prefix):
@@ -149,23 +160,32 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
         after = production.journal.read()
     wait_for(lambda: production.db.delete_prefix(prefix) >= 0, "the numbered keys are deleted")
     with ExitStack() as stack:
-        elsewhere = Site(stack, directory, nodes=1)
-        elsewhere.run("restore", str(file))
+        elsewhere = Site(stack, directory)
+        violations = _restore_under_clients(elsewhere, file, production.version)
         wait_for(lambda: elsewhere.refuses_clients_of(production), "a client that names its cluster refuses the copy")
-        elsewhere.retry_dead_charges()
         before += select(elsewhere.journal.read(), "dead")
-        elsewhere.let_the_long_job_end()
-        with elsewhere.worker(production.version):
-            wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
         elsewhere.run_jobs_of_rq(NEWSLETTERS)
         assert select(elsewhere.journal.read(), "mailed"), "RQ has lost a job"
         restored = elsewhere.contents(before)
-        violations = violations_of_backup(before, restored) + violations_of_shelves(after, restored, began_s)
+        violations += violations_of_backup(before, restored) + violations_of_shelves(after, restored, began_s)
         numbers = {int(key.removeprefix(prefix)) for key in elsewhere.db.scan(prefix)}
         violations += violations_of_order(numbers)
         production.journal.add("restored in order", prefix, len(numbers))
+        replicas = elsewhere.cluster.compare_replicas(PATIENCE_S)
+        assert replicas.is_good, replicas
     assert not violations, "; ".join(violations)
     file.unlink()
+
+
+def _restore_under_clients(site: Site, file: Path, version: int) -> list[str]:
+    """Restore a backup, wait until its jobs have run, and return the violations that the visitors have seen."""
+    site.let_the_long_job_end()
+    with site.worker(version):
+        with visiting(site.shop_url) as visits_by_visitor:
+            site.run("restore", "--replace", str(file))
+        site.retry_dead_charges()
+        wait_for(lambda: not site.backlog(), "the restored jobs have run")
+    return [violation for visits in visits_by_visitor for violation in violations_of_restore(visits)]
 
 
 @contextmanager

@@ -29,7 +29,7 @@ RESTARTS = Kind("all nodes restart in turn", 40, 1)
 JOIN = Kind("a node joins", 30, 1)
 CRASH = Kind("a node is killed and comes back", 30, 1)
 LONG_CRASH = Kind("a node is killed and stays down", 340, 1, ("GimmalNodeDown",))
-BACKUP = Kind("a backup is restored elsewhere", 25, 3)
+BACKUP = Kind("a backup is restored elsewhere, under running clients", 60, 3)
 EXPIRY = Kind("many keys expire together", 30, 3)
 KINDS = (
     CACHE_FILLS,

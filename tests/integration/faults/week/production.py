@@ -88,11 +88,9 @@ def _processes_of(worker: Worker) -> list[int]:
 class Site:
     """A cluster and its gateway, with credentials for the shop and its operator. It runs until `stack` closes."""
 
-    def __init__(self, stack: ExitStack, directory: Path, nodes: int) -> None:
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
         self.directory = directory
-        self.cluster = LocalCluster(
-            nodes, zones=ZONES, data_dir=True, auth=True, http=True, max_memory=MAX_MEMORY_BYTES
-        )
+        self.cluster = LocalCluster(3, zones=ZONES, data_dir=True, auth=True, http=True, max_memory=MAX_MEMORY_BYTES)
         stack.callback(self.cluster.close)
         stack.callback(self._keep_logs)
         self.db = stack.enter_context(self.cluster.connect(timeout=PATIENCE_S))
@@ -117,7 +115,7 @@ class Site:
     def run(self, *words: str) -> None:
         """Run a command of `gimmal` as the operator. It has to succeed."""
         command = [sys.executable, "-m", "gimmal", *words, f"--seeds={self._operator_url}"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=LONG_PATIENCE_S, check=False)
+        done = subprocess.run(command, input="", capture_output=True, text=True, timeout=LONG_PATIENCE_S, check=False)
         assert done.returncode == 0, f"gimmal {' '.join(words)}: {done.stdout}{done.stderr}"
 
     def refuses_clients_of(self, other: "Site") -> bool:
@@ -248,7 +246,7 @@ class Production(Site):
     """The site that has the bad week. Events use it from several threads."""
 
     def __init__(self, stack: ExitStack, directory: Path) -> None:
-        super().__init__(stack, directory, nodes=3)
+        super().__init__(stack, directory)
         self._monitoring = directory / "prometheus"
         self._monitoring.mkdir()
         self._prometheus_url = stack.enter_context(prometheus(self.cluster, self._monitoring, {"gimmal": "15s"}))

@@ -12,12 +12,15 @@ from gimmal.store.collection_table import UNPACKED_MAX
 from gimmal.store.sorted_map import BLOCK_MAX
 from gimmal.store.table.key_table import RECENT_MAX
 from tests.integration.faults.week.checks import (
+    COUNT_IN_BACKUP,
     STEADY_CALLS,
     Contents,
     Layout,
+    Visit,
     violations_of_backup,
     violations_of_direct_reads,
     violations_of_order,
+    violations_of_restore,
     violations_of_shelves,
     violations_of_week,
     violations_of_zones,
@@ -230,6 +233,24 @@ def test_the_shelves_are_large_enough_for_each_form_of_data() -> None:
     assert min(map(len, (ranking, stock, ledger))) > 6 * BLOCK_MAX
     assert len(carts) > sum(len(cart) <= SMALL_MEMBERS_MAX for cart in carts) > max(10 * UNPACKED_MAX, RECENT_MAX)
     assert len(prices) > 4 * RECENT_MAX
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        pytest.param("a1 b1 a2", "b1 a1 b2", "", id="good"),
+        pytest.param("a1 b1 a1", "b1 a1", "a with 1 for 2", id="let in after the deletion"),
+        pytest.param("a1 b1", f"a1 b{1 - COUNT_IN_BACKUP}", "b with 1 for", id="let in during the load"),
+        pytest.param("a1 b1", "a2 b1", "a with 1000002 for", id="a write applied twice"),
+        pytest.param("a1 b1", "a1 b1 a1", "a with 1000001 for", id="a write lost to the load"),
+        pytest.param("a1 b1", "", "both before and after", id="the old values kept"),
+        pytest.param("", "a1 b1", "both before and after", id="not running before"),
+    ],
+)
+def test_a_client_goes_from_the_old_data_to_the_whole_backup(old: str, new: str, expected: str) -> None:
+    parts = ((0, old), (COUNT_IN_BACKUP, new))
+    visits = [Visit(word[0], start + int(word[1:])) for start, words in parts for word in words.split()]
+    assert [expected in violation for violation in violations_of_restore(visits)] == ([True] if expected else [])
 
 
 def test_a_backup_with_a_write_needs_all_earlier_ones() -> None:
