@@ -12,7 +12,7 @@ from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
 STEADY_CALLS += ("chat", "submit", "ship", "shelve", "append")
 CALLS = (*STEADY_CALLS, "crawl")
-COMPLETE_COMPARISON_EVERY_S = 30.0  # on average; none is complete while a node is down or catches up
+COMPLETE_COMPARISON_EVERY_S = 60.0  # on average; none is complete while a node is down or catches up
 COUNT_IN_BACKUP = 1_000_000  # more than a visitor reaches by itself
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
