@@ -73,7 +73,7 @@ class MemoryUsage:
     - `by_leader`: the rest of it by the name of the leader, which is empty for partitions without one.
     - `partitions_by_leader`: the number of replicas in each part.
     - `upcoming`: the most that upcoming entries may add. `own_upcoming`: the part that this node has proposed.
-    - `freeing`: the number of upcoming entries that may free kept data.
+    - `freeing`: the number of upcoming entries that may free kept data, also by the steps of a transaction.
     - `on_late_expiry`: called for each upcoming entry which shows that its leader has a backlog of expired keys.
     """
 
@@ -159,7 +159,7 @@ class MemoryUsage:
             if is_own:
                 self.own_upcoming.add(added)
         leaving = _evicted(state.keys, command[1]) if spec.code in (EVICT, EVICT_CACHE) else None
-        may_free = spec.may_free and leaving is None
+        may_free = (spec.may_free or spec.has_steps) and leaving is None
         if spec.code in (EXPIRE, EXPIRE_MANY):
             leaving = self._expired(state.keys, spec.keys(command), now_ms)
         if added is None and leaving is None and not may_free:
