@@ -115,12 +115,15 @@ class Keys:
 
     def add(self, key: bytes, record: bytes, at_ms: int, *, is_cache: bool) -> None:
         """Add a key of another state, with its expiry time or 0, and with its mark. Nobody is told."""
+        self._add_uncounted(key, record, at_ms, is_cache=is_cache)
+        self._count_added(key, record, at_ms, is_cache=is_cache)
+
+    def _add_uncounted(self, key: bytes, record: bytes, at_ms: int, *, is_cache: bool) -> None:
         self.table.add(key, record)
         if at_ms:
             self.expires_at_ms.put(key, at_ms)
         if is_cache:
             self.cache.put(key, 1)
-        self._count_added(key, record, at_ms, is_cache=is_cache)
 
     def add_page(self, keys: list[bytes], records: list[bytes], times: list[int], marks: list[int]) -> None:
         """As `add`, for the keys of one page of the table. Raises ValueError if one is here already."""
@@ -236,7 +239,8 @@ class Keys:
     def excerpt(self, keys: Iterable[bytes]) -> "Keys":
         """Return a state with only these keys, to try writes on. It is valid until this state changes.
 
-        A write to a collection copies only the blocks that it changes.
+        Its footprint begins at 0, and so shows what the writes add. A write to a collection copies only the blocks
+        that it changes.
         """
         other = Keys(Footprint())
         other.collections.generation = self.collections.generation + 1
@@ -244,12 +248,12 @@ class Keys:
             record = self.records.get(key)
             if record is None or key in other.records:
                 continue
-            other.add(key, record, self.expires_at_ms.get(key, 0), is_cache=key in self.cache)
-            if (found := self.collections.get(key)) is not None:
+            at_ms = self.expires_at_ms.get(key, 0) if self.expires_at_ms.length else 0
+            other._add_uncounted(key, record, at_ms, is_cache=self.cache.length > 0 and key in self.cache)
+            if self.collections.length and (found := self.collections.get(key)) is not None:
                 other.collections.put(key, found)
-            if (owner := self.owners.get(key)) is not None:
+            if at_ms and (owner := self.owners.get(key)) is not None:
                 other.owners.put(key, owner)
-        other.footprint = Footprint()  # so it shows what the writes add
         return other
 
     def set_expiry(self, key: bytes, at_ms: int) -> None:

@@ -154,9 +154,6 @@ class Column(Generic[V]):
 class BytesColumn(Column[bytes]):
     """A column of bytes of any length."""
 
-    def __init__(self, index: Index) -> None:
-        super().__init__(index, b"")
-
     def _new_cells(self, values: list[bytes]) -> Cells[bytes]:
         return BytesCells(self._token, values)
 
@@ -175,9 +172,6 @@ class BytesColumn(Column[bytes]):
 
 class MarkColumn(Column[int]):
     """A column in which each value is 1."""
-
-    def __init__(self, index: Index) -> None:
-        super().__init__(index, 0)
 
     def _new_cells(self, values: list[int]) -> Cells[int]:
         return NumberCells(self._token, array("B", values))
@@ -202,7 +196,14 @@ class NumberColumn(Column[int]):
         super().__init__(index, 0)
         self.floor = NO_NUMBER
         self._floors: dict[int, int] = {}  # by page, also for `RECENT`
-        self._order = SortedMap()  # its keys are a floor and the number of its page
+        self._sorted_floors: SortedMap | None = None  # each dry run of a transaction makes a table, and needs none
+
+    @property
+    def _order(self) -> SortedMap:
+        """Its keys are a floor and the number of its page."""
+        if self._sorted_floors is None:
+            self._sorted_floors = SortedMap()
+        return self._sorted_floors
 
     def _new_cells(self, values: list[int]) -> Cells[int]:
         return NumberCells(self._token, array("Q", values))

@@ -27,10 +27,10 @@ class KeyTable:
 
     def __init__(self, index: Index | None = None) -> None:
         self._index = index or Index()
-        self.records = BytesColumn(self._index)
+        self.records = BytesColumn(self._index, b"")
         self.expires_at_ms = NumberColumn(self._index)
-        self.cache = MarkColumn(self._index)
-        self.packed = BytesColumn(self._index)
+        self.cache = MarkColumn(self._index, 0)
+        self.packed = BytesColumn(self._index, b"")
         self.uses = NumberColumn(self._index)
         # The neighbours of each page, by its number. They form a ring, which `RECENT` closes.
         self._before = [RECENT]

@@ -158,6 +158,22 @@ def test_checks_see_the_state_before_all_steps_and_writes_see_earlier_ones(parti
     assert partition.count() == 2
 
 
+def test_a_refused_step_undoes_the_writes_to_other_keys(partition: Partition) -> None:
+    partition.apply(*kv.set_command(b"text", b"\xa1x"))
+    before = partition.engine.digest()
+    steps = kv.set_command(b"k", b"\x01"), kv.set_ttl_command(b"text", ttl_ms=5), kv.incr_command(b"text", 1)
+    assert partition.commit(*steps)[:2] == (Refusal.NOT_AN_INTEGER, 2)
+    assert partition.engine.digest() == before
+
+
+def test_a_check_counts_an_expired_key_as_missing_and_leaves_it(partition: Partition) -> None:
+    partition.apply(*kv.set_command(b"k", b"\x01", ttl_ms=5))
+    partition.now_ms += 5
+    assert partition.commit(kv.check_command(b"k", version=1))[:2] == (Refusal.CONFLICT, 0)
+    assert partition.commit(kv.check_command(b"k", version=0))[0] == 0
+    assert partition.count() == 1
+
+
 def test_a_failed_dry_run_leaves_a_collection_as_it_was(partition: Partition) -> None:
     partition.apply(*members.put_members_command(b"k", SET, (b"a", b"")))
     before = partition.engine.digest()
