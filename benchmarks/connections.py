@@ -77,3 +77,34 @@ def pipelined(client: Any, commands: Iterable[tuple[object, ...]]) -> Any:
     for command in commands:
         pipeline.execute_command(*command)
     return pipeline.execute()
+
+
+class PipelinePerTurn:
+    """Sends the commands that tasks give an asyncio redis-py in one turn of the event loop as one pipeline.
+
+    redis-py does not do that by itself, but it is the fastest way to use it from many tasks. With `followers`, each
+    pipeline ends with a WAIT for them.
+    """
+
+    def __init__(self, client: Any, followers: int = 0) -> None:
+        self._client = client
+        self._followers = followers
+        self._commands: list[tuple[object, ...]] = []
+        self._replies: asyncio.Task[list[Any]]
+
+    async def call(self, *command: object) -> Any:
+        """Return the reply to a command."""
+        index = len(self._commands)
+        if not index:
+            self._replies = asyncio.create_task(self._send())
+        self._commands.append(command)
+        return (await self._replies)[index]
+
+    async def _send(self) -> list[Any]:
+        commands, self._commands = self._commands, []
+        if self._followers:
+            commands.append(("WAIT", self._followers, 0))
+        replies: list[Any] = await pipelined(self._client, commands)
+        if self._followers:
+            check_wait(replies[-1], self._followers)
+        return replies

@@ -9,7 +9,7 @@ from time import perf_counter
 from typing import NamedTuple
 
 from benchmarks.channels import subscriber
-from benchmarks.connections import connect_gimmal, connect_glide, connect_redis, pipelined, redis_calls
+from benchmarks.connections import PipelinePerTurn, connect_gimmal, connect_glide, connect_redis, pipelined, redis_calls
 from benchmarks.harness.metrics import LATENCY, TIME
 from benchmarks.harness.rows import Load, Row, Session, Suite, System, Target, WrongReplyError, pace
 from benchmarks.processes import python_call, spawn
@@ -18,7 +18,8 @@ from benchmarks.servers import Gimmal, RedisServer
 NOTES = """\
 gimmal has three nodes, one of which leads the channel. Neither system stores messages. An operation is one message of
 100 bytes that all subscribers have received. Subscribers are processes, and count as clients.
-`glide` publishes to one Redis server with valkey-glide instead of redis-py."""
+`glide` publishes to one Redis server with valkey-glide instead of redis-py, and `pipelines` with one pipeline of
+redis-py for each turn of the event loop."""
 
 REPORT_EVERY = 1_000
 AHEAD_MAX = 20_000
@@ -51,7 +52,15 @@ async def redis_publisher(session: Session) -> Publisher:
 
 async def glide_publisher(session: Session) -> Publisher:
     """Connect valkey-glide for asyncio. A batch is concurrent calls."""
-    publish = partial((await connect_glide(session)).publish, channel=session.name)
+    return _concurrent(partial((await connect_glide(session)).publish, channel=session.name))
+
+
+async def pipeline_publisher(session: Session) -> Publisher:
+    """Connect redis-py for asyncio. Its tasks share pipelines."""
+    return _concurrent(partial(PipelinePerTurn(await connect_redis(session)).call, "PUBLISH", session.name))
+
+
+def _concurrent(publish: Callable[[bytes], Awaitable[object]]) -> Publisher:
     return Publisher(publish, lambda payloads: asyncio.gather(*map(publish, payloads)))
 
 
@@ -119,12 +128,12 @@ class Publish(Load):
 
 
 SYSTEMS = [System("gimmal", Gimmal(), gimmal_publisher), System("redis-single", RedisServer(), redis_publisher)]
-GLIDE = System("glide", RedisServer(), glide_publisher)
+FOR_TASKS = [System("glide", RedisServer(), glide_publisher), System("pipelines", RedisServer(), pipeline_publisher)]
 TARGETS = [Target(2, "redis-single")]
 ROWS = (
     Row("channel-1", "publish_many of 100, 1 subscriber", Publish(batch=100), SYSTEMS, TARGETS),
     Row("channel-20", "publish_many of 100, 20 subscribers", Publish(batch=100, subscribers=20), SYSTEMS, TARGETS),
-    Row("channel-200", "publish, 200 tasks", Publish(tasks=200), [*SYSTEMS, GLIDE]),
+    Row("channel-200", "publish, 200 tasks", Publish(tasks=200), [*SYSTEMS, *FOR_TASKS]),
     Row("channel-serial", "publish, serial", Publish(), SYSTEMS, metrics=[TIME]),
     Row("channel-latency", "publish to receive at 1,000/s", Publish(rate_per_s=1000), SYSTEMS, metrics=LATENCY),
 )

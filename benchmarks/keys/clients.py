@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from benchmarks.connections import (
     GLIDE_TIMEOUT_MS,
+    PipelinePerTurn,
     check_wait,
     connect_gimmal,
     connect_glide,
@@ -65,6 +67,13 @@ async def redis_batches_with_wait(session: Session, followers: int) -> KeyClient
         check_wait(confirmed, followers)
 
     return (await redis_keys(session))._replace(set_many=set_many_and_wait)
+
+
+async def redis_pipelines(session: Session, followers: int = 0) -> KeyClient:
+    """Connect an asyncio redis-py to one master. Its tasks share pipelines, and the WAIT for `followers`."""
+    client = await connect_redis(session)
+    call = PipelinePerTurn(client, followers).call
+    return KeyClient(partial(call, "GET"), partial(call, "SET"), client.mget, client.mset)
 
 
 async def glide_keys(session: Session) -> KeyClient:

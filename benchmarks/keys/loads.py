@@ -75,7 +75,7 @@ class KeyLoad(Load):
         for number, index in enumerate(cycle(range(first, len(keys), step)), first):
             if write_every and not number % write_every:
                 if not (reply := await set_(keys[index], values[index])):
-                    raise WrongReplyError(keys[index], reply, "an acknowledgement")
+                    raise WrongReplyError(keys[index], reply, "a confirmation")
                 expected[index] = values[index]
             elif (got := await get(keys[index])) != expected[index]:
                 raise WrongReplyError(keys[index], got, expected[index])

@@ -13,6 +13,7 @@ from benchmarks.keys.clients import (
     redis_batches_with_wait,
     redis_keys,
     redis_keys_with_wait,
+    redis_pipelines,
 )
 from benchmarks.keys.loads import Batches, Calls, Paced
 from benchmarks.servers import Gimmal, RedisCluster, RedisServer, ReplicatedRedis
@@ -25,6 +26,7 @@ NOTES = """\
 | glide | the same cluster | valkey-glide | the master has it; with WAIT, all replicas |
 | redis-replicated | one master with two replicas | redis-py with hiredis | all replicas have it |
 | redis-single | one Redis server | redis-py with hiredis | the server has it |
+| pipelines | one server, or with WAIT one master with two replicas | redis-py, a pipeline for each turn | as above |
 
 Both clusters have three replicas, with the leader or master, unless the row names another number. Keys have 16 bytes,
 and values 100 by default. In batches, an operation is one key.
@@ -54,7 +56,12 @@ def to_redis(limit: float) -> list[Target]:
 SINGLE = System("redis-single", RedisServer(), redis_keys)
 STORES = [*clusters(3), SINGLE]
 UNREPLICATED = [*clusters(1), SINGLE]
-WAITING_TASKS = [STORES[0], System("glide", RedisCluster(3), partial(glide_keys_with_wait, followers=2))]
+FOR_TASKS = [*STORES, System("pipelines", RedisServer(), redis_pipelines)]
+WAITING_TASKS = [
+    STORES[0],
+    System("glide", RedisCluster(3), partial(glide_keys_with_wait, followers=2)),
+    System("pipelines", ReplicatedRedis(), partial(redis_pipelines, followers=2)),
+]
 WAITING_BATCHES = [
     STORES[0],
     System("redis-replicated", ReplicatedRedis(), partial(redis_batches_with_wait, followers=2)),
@@ -65,7 +72,7 @@ SET_200, SET_50, SET_MANY = replace(SET, tasks=200), replace(SET, tasks=50), Bat
 GET_100KB, GET_1MB = Calls(value_bytes=100_000, key_count=120), Calls(value_bytes=1_000_000, key_count=24)
 
 ROWS = (
-    Row("get-200", "asyncio GET, 200 tasks", Calls(tasks=200), STORES, to_redis(7)),
+    Row("get-200", "asyncio GET, 200 tasks", Calls(tasks=200), FOR_TASKS, to_redis(7)),
     Row("get-50", "asyncio GET, 50 tasks", Calls(tasks=50), STORES, to_redis(3.5)),
     Row("get-many", "get_many of 100", Batches(), STORES, to_redis(3)),
     Row("get", "serial GET", Calls(), STORES, to_redis(1.3), [TIME]),
