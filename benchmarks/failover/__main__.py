@@ -19,7 +19,7 @@ from benchmarks.harness.report import table_of, verdict
 from gimmal.errors import GimmalError
 
 LEGEND = """\
-Each time is the longest pause between acknowledged writes. Unless the column says otherwise, it is for the keys of the
+Each time is the longest pause between confirmed writes. Unless the column says otherwise, it is for the keys of the
 failed node. An unknown write has ended with an error, and may or may not have been applied.
 
 Targets are also missed if a write is lost, or if the cluster does not recover in a trial."""
@@ -83,7 +83,7 @@ def summarize(scenario: Scenario, trials: Sequence[Trial | None]) -> dict[str, o
         "met?": verdict(is_met=is_met) if target else "-",
         "other keys: worst": f"{max((trial.others_gap_s for trial in done), default=math.inf):.2f} s",
         "node returns: worst": f"{max((trial.return_gap_s for trial in done), default=math.inf):.2f} s",
-        **{name: f"{sum(getattr(trial, name) for trial in done):,}" for name in ("acknowledged", "lost", "unknown")},
+        **{name: f"{sum(getattr(trial, name) for trial in done):,}" for name in ("confirmed", "lost", "unknown")},
     }
 
 

@@ -1,4 +1,4 @@
-"""Copies the table of `make bench-failover` into docs/explanation/failures.md, and draws its chart from the page."""
+"""Copies the tables of `make bench-failover` into docs/explanation/failures.md, and draws the chart from the page."""
 
 import argparse
 import hashlib
@@ -8,6 +8,7 @@ from benchmarks.pages import DOCS, GREEN, drawing, replace_section, without_targ
 
 PAGE = DOCS / "explanation" / "failures.md"
 IMAGE = DOCS / "images" / "performance-failover.svg"
+MARKER_BY_HEADING = {"Failover": "failover", "One slow node": "slow-node"}
 
 
 def read_table() -> list[dict[str, str]]:
@@ -28,7 +29,7 @@ def draw(rows: list[dict[str, str]]) -> None:
         panel, lines = figure.subplots(), range(len(rows))
         for column, colour in (("worst", "#c5ccd3"), ("median", GREEN)):
             panel.barh(lines, [float(row[column].removesuffix(" s")) for row in rows], 0.6, color=colour, label=column)
-        panel.set_xlabel("seconds without an acknowledged write; less is better")
+        panel.set_xlabel("seconds without a confirmed write; less is better")
         panel.set_yticks(lines, [row["fault"] for row in rows])
         panel.set_ylim(len(rows) - 0.5, -0.5)
         panel.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=4, frameon=False, columnspacing=1)
@@ -39,8 +40,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.failover.page", description=__doc__)
     parser.add_argument("report", nargs="?", type=Path, metavar="REPORT", help="benchmarks/results/failover.md")
     if report := parser.parse_args().report:
-        _, section = report.read_text(encoding="utf-8").split("\n## Failover\n")
-        replace_section(PAGE, "failover", without_targets(section.partition("\n## ")[0].strip()))
+        for part in report.read_text(encoding="utf-8").split("\n## ")[1:]:
+            heading, _, section = part.partition("\n")
+            replace_section(PAGE, MARKER_BY_HEADING[heading], without_targets(section.strip()))
     draw(read_table())
 
 

@@ -38,8 +38,10 @@ NATS_SOURCES = "get it from Debian 13 or https://github.com/nats-io/nats-server/
 
 LEGEND = f"""\
 A client starts {RATE} writes per second. Times are medians: before the fault, and from {REACTION_S:g} s after it began.
-The target is {SLOWDOWN_MAX} times the healthy median, both for the keys that the slow node led and for the others.
-Then a healthy node of gimmal is killed: the last columns have the longest write, and lost confirmed writes."""
+"Its keys" are those that the slow node led. Then a healthy node of gimmal is killed: the last columns have the longest
+write after that, and the confirmed writes that were lost. Each row is one trial.
+
+Target: {SLOWDOWN_MAX} times the healthy median, both for its keys and for the others."""
 
 
 class Fault(NamedTuple):

@@ -1,6 +1,6 @@
-"""One trial: writers start, a node fails, writes resume, the node returns, and all acknowledged writes are read.
+"""One trial: writers start, a node fails, writes resume, the node returns, and all confirmed writes are read.
 
-A gap is the time between two acknowledged writes of one writer, so it includes the 5 ms between its writes.
+A gap is the time between two confirmed writes of one writer, so it includes the 5 ms between its writes.
 """
 
 import random
@@ -28,7 +28,7 @@ class Trial(NamedTuple):
     gap_s: float
     others_gap_s: float
     return_gap_s: float
-    acknowledged: int
+    confirmed: int
     unknown: int
     lost: int
 
@@ -60,7 +60,7 @@ class Writer:
                 return
 
     def count_lost(self) -> int:
-        """Return the number of acknowledged writes that cannot be read."""
+        """Return the number of confirmed writes that cannot be read."""
         batches = (self.keys[start : start + READ_BATCH] for start in range(0, len(self.keys), READ_BATCH))
         return sum(value != self._value for batch in batches for value in self._cluster.read(batch))
 
@@ -109,7 +109,7 @@ def run_trial(cluster: Cluster, fault: Fault, index: int, *, hits_meta_leader: b
         gap_s=worst_gap(affected, failed_at, returned_at),
         others_gap_s=worst_gap([writer for writer in writers if writer not in affected], failed_at, returned_at),
         return_gap_s=worst_gap(writers, returned_at, time.monotonic()),
-        acknowledged=sum(len(writer.keys) for writer in writers),
+        confirmed=sum(len(writer.keys) for writer in writers),
         unknown=sum(writer.unknown for writer in writers),
         lost=sum(writer.count_lost() for writer in writers),
     )

@@ -10,7 +10,7 @@ from benchmarks.servers import Deployment, Gateway, RedisServer
 from benchmarks.workers.tasks import Sender
 
 NOTES = """\
-| system | replicas | a write is acknowledged |
+| system | replicas | a write is confirmed |
 | --- | ---: | --- |
 | gimmal | 3 | after `fsync` on the nodes; one gateway, and a database in one partition |
 | redis-single | 1 | before `fsync` of its append-only file (`appendfsync everysec`) |

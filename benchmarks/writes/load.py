@@ -48,5 +48,5 @@ class Writes(Load):
     async def _write_next(self) -> None:
         key, value = self._write(self._written)
         if not (reply := await self._client.set(key, value)):
-            raise WrongReplyError(key, reply, "an acknowledgement")
+            raise WrongReplyError(key, reply, "a confirmation")
         self._written += 1
