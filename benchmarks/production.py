@@ -6,7 +6,7 @@ from benchmarks.harness.rows import Row, Suite, System
 from benchmarks.keys.clients import gimmal_keys
 from benchmarks.keys.loads import Calls
 from benchmarks.keys.processes import Processes
-from benchmarks.keys.rows import SET, SET_200, SET_MANY, waiting
+from benchmarks.keys.rows import SET, SET_200, SET_MANY, WAITING_MASTER, waiting
 from benchmarks.servers import Gimmal
 
 NOTES = """\
@@ -17,7 +17,7 @@ NOTES = """\
 | limit and disk | the same with `max_memory` and a data directory, and the default `fsync` |
 
 Each of the processes has a blocking client, and makes one call at a time. redis is a Redis Cluster of three masters
-with two replicas each, in memory, and a SET waits for both with WAIT."""
+with two replicas each, in memory, and a SET waits for both with WAIT. redis-replicated is one such master."""
 
 PROCESSES = 24
 LIMITED = Gimmal(max_memory="1gb")
@@ -26,7 +26,7 @@ SETTINGS = [
     System("gimmal", LIMITED, gimmal_keys, "limit"),
     System("gimmal", replace(LIMITED, fsync="always"), gimmal_keys, "limit and disk"),
 ]
-WITH_REDIS = [*SETTINGS, waiting(3)[1]._replace(variant="default")]
+WITH_REDIS = [*SETTINGS, *(redis._replace(variant="default") for redis in (waiting(3)[1], WAITING_MASTER))]
 
 
 def in_processes(write_every: int) -> Processes:

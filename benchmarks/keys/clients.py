@@ -48,10 +48,10 @@ async def redis_keys(session: Session) -> KeyClient:
 
 async def redis_keys_with_wait(session: Session, followers: int) -> KeyClient:
     """Connect a blocking redis-py whose `set` sends SET and WAIT to the master in one round trip."""
-    client = await connect_redis(session)
+    client, is_cluster = await connect_redis(session), len(session.servers.ports) > 1
 
     async def set_and_wait(key: str, value: bytes) -> bool:
-        master = client.get_node_from_key(key).redis_connection
+        master = client.get_node_from_key(key).redis_connection if is_cluster else client
         is_set, confirmed = pipelined(master, [("SET", key, value), ("WAIT", followers, 0)])
         return bool(is_set and confirmed >= followers)
 

@@ -57,6 +57,7 @@ SINGLE = System("redis-single", RedisServer(), redis_keys)
 STORES = [*clusters(3), SINGLE]
 UNREPLICATED = [*clusters(1), SINGLE]
 FOR_TASKS = [*STORES, System("pipelines", RedisServer(), redis_pipelines)]
+WAITING_MASTER = System("redis-replicated", ReplicatedRedis(), partial(redis_keys_with_wait, followers=2))
 WAITING_TASKS = [
     STORES[0],
     System("glide", RedisCluster(3), partial(glide_keys_with_wait, followers=2)),
@@ -86,7 +87,7 @@ ROWS = (
     Row("set-100kb", "serial SET of 100 KB", replace(GET_100KB, write_every=1), STORES),
     Row("get-1mb", "serial GET of 1 MB", GET_1MB, STORES, to_redis(0.5)),
     Row("set-1mb", "serial SET of 1 MB", replace(GET_1MB, write_every=1), STORES),
-    Row("set", "serial SET, WAIT", SET, waiting(3), metrics=[TIME]),
+    Row("set", "serial SET, WAIT", SET, [*waiting(3), WAITING_MASTER], metrics=[TIME]),
     Row("set-latency", "SET at 500/s, WAIT", PACED_SET, waiting(3), metrics=LATENCY),
     Row("set-200-wait", "asyncio SET, 200 tasks, WAIT", SET_200, WAITING_TASKS),
     Row("set-many-wait", "set_many of 100, WAIT", SET_MANY, WAITING_BATCHES),

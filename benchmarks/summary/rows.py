@@ -39,15 +39,15 @@ WORKLOADS = {
     "get": Workload("one read at a time", "redis-single", "Redis"),
     "synced-set": Workload("one write at a time, on disk", "etcd", "etcd"),
     "synced-set-processes": Workload("writes from 24 processes, on disk", "etcd", "etcd"),
-    "set": Workload("one replicated write at a time", "redis", "Redis Cluster with `WAIT`"),
-    "processes-mix": Workload("90 % reads from 24 processes", "redis", "Redis Cluster with `WAIT`"),
-    "get-200": Workload("reads from 200 asyncio tasks", "glide", "Redis Cluster, valkey-glide"),
-    "set-200-wait": Workload("writes from 200 asyncio tasks", "glide", "Redis Cluster with `WAIT`, valkey-glide"),
+    "set": Workload("one replicated write at a time", "redis-replicated", "Redis with `WAIT`"),
+    "processes-mix": Workload("90 % reads from 24 processes", "redis-replicated", "Redis with `WAIT`"),
+    "get-200": Workload("reads from 200 asyncio tasks", "pipelines", "Redis, pipelined"),
+    "set-200-wait": Workload("writes from 200 asyncio tasks", "pipelines", "Redis with `WAIT`, pipelined"),
     "set-many-wait": Workload("writes in batches of 100", "redis-replicated", "Redis with `WAIT`"),
     "transaction-3": Workload("a transaction on three partitions", "redis-replicated", "Redis with `WAIT`"),
     "consumer": Workload("a queue consumer", "jetstream", "JetStream"),
     "stored-consumer": Workload("a queue consumer, on disk", "jetstream", "JetStream, not synced"),
-    "channel-200": Workload("pub/sub from 200 asyncio tasks", "glide", "Redis, valkey-glide"),
+    "channel-200": Workload("pub/sub from 200 asyncio tasks", "pipelines", "Redis, pipelined"),
     "enqueue": Workload("one `job.enqueue` at a time", "jetstream", "JetStream"),
     "celery-backlog": Workload("a Celery worker with a backlog", "redis-single", "Redis"),
     "celery-results": Workload("Celery with one sender and results", "redis-single", "Redis"),
@@ -57,7 +57,7 @@ WORKLOADS = {
 }
 """The lines of the page on performance, by the name of the row: keys, queues, channels, and then jobs."""
 
-IN_README = ("get", "synced-set", "set", "processes-mix", "get-200", "transaction-3", "consumer")
+IN_README = ("get", "synced-set", "set", "processes-mix", "get-200", "set-many-wait", "transaction-3", "consumer")
 
 ROWS = {
     row.name: row

@@ -51,7 +51,7 @@ def test_the_readme_keeps_the_losses_of_single_calls() -> None:
 
 
 def test_all_rows_with_200_tasks_face_the_same_client() -> None:
-    assert {workload.peer for name, workload in WORKLOADS.items() if ROWS[name].load.tasks == 200} == {"glide"}
+    assert len({workload.peer for name, workload in WORKLOADS.items() if ROWS[name].load.tasks == 200}) == 1
 
 
 def test_a_process_with_the_other_build_is_refused() -> None:
