@@ -189,9 +189,9 @@ class Batches:
 
     @property
     def should_grow(self) -> bool:
-        """Whether the next batch has read something, and has room for more members."""
+        """Whether the next batch has room for more members."""
         oldest, *later = self.waiting
-        return oldest.is_open and oldest.buffer.has_checks and not later
+        return oldest.is_open and not later
 
     def add(self, member: Handling, *, alone: bool = False) -> None:
         """Add a transaction. One that is `alone` gets no second run either."""

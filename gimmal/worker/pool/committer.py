@@ -161,7 +161,10 @@ class Committer:
             self._end(handling, its_error)
 
     async def _let_grow(self) -> None:
-        """The locks of a commit stop the handlers that read. So a backlog then needs time to fill the next batch."""
+        """Give a backlog time to fill the next batch, because a small one costs nearly as much as a large one.
+
+        Handlers that read need longer, because the locks of the last commit have stopped them.
+        """
         feed, busy_at, count = self._feed, time.monotonic(), 0
         while (now := time.monotonic()) < self._grows_until and feed.has_backlog and self._batches.should_grow:
             if feed.running_count() or count != self._batches.waiting[0].added_count:
@@ -184,7 +187,7 @@ class Committer:
             self._commit_s = now - began
             has_readers = batch.buffer.has_checks and now > self._alone_until
             self._feed.stall_s = min(self._commit_s, _STALL_S_MAX) if has_readers else 0.0
-            self._grows_until = now + 2 * self._feed.stall_s
+            self._grows_until = now + (2 if has_readers else 1) * min(self._commit_s, _STALL_S_MAX)
         return None
 
     async def _run(self, flow: Flow[None]) -> None:

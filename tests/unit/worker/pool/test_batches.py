@@ -101,6 +101,14 @@ def test_the_messages_and_the_increments_of_a_batch_share_steps(level: int) -> N
 
 
 @pytest.mark.slow
+def test_a_batch_that_has_read_nothing_may_grow_until_it_is_closed() -> None:
+    scene = Scene(1)
+    scene.handle(scene.messages[0], setting("k", 1))
+    assert scene.batches.should_grow
+    scene.batches.close()
+    assert not scene.batches.should_grow
+
+
 def test_a_transaction_has_more_messages_than_one_command() -> None:
     def produce(tx: Any) -> None:
         for number in range(limits.PRODUCE_MAX + 1):
