@@ -100,7 +100,6 @@ def test_the_messages_and_the_increments_of_a_batch_share_steps(level: int) -> N
     assert scene.get("paid") == 6
 
 
-@pytest.mark.slow
 def test_a_batch_that_has_read_nothing_may_grow_until_it_is_closed() -> None:
     scene = Scene(1)
     scene.handle(scene.messages[0], setting("k", 1))
@@ -109,6 +108,7 @@ def test_a_batch_that_has_read_nothing_may_grow_until_it_is_closed() -> None:
     assert not scene.batches.should_grow
 
 
+@pytest.mark.slow
 def test_a_transaction_has_more_messages_than_one_command() -> None:
     def produce(tx: Any) -> None:
         for number in range(limits.PRODUCE_MAX + 1):
