@@ -126,6 +126,7 @@ def test_writes_and_transactions_do_not_wait_for_a_slow_reader(scene: Scene, mon
 
 
 def test_a_transaction_that_has_committed_is_finished_first() -> None:
+    """It commits just before the pause. The backup's first read would have waited for an earlier one."""
     scene = Scene()
     deliver, until = scene.world._send_to_node, scene.world.now + 1.0
 
@@ -134,9 +135,11 @@ def test_a_transaction_that_has_committed_is_finished_first() -> None:
             deliver(address, member, frame)
 
     scene.world._send_to_node = drop_finish  # type: ignore[method-assign]
-    Steps(scene.user).incr(*scene.keys).commit()
+    scene.world.fate = delaying(PAUSE_WRITES, 0.2)
+    backup = scene.back_up()
     scene.world.run(0.1)
-    assert scene.values_in(scene.back_up()) == [1] * PARTITIONS
+    Steps(scene.user).incr(*scene.keys).commit()
+    assert scene.values_in(backup) == [1] * PARTITIONS
 
 
 @pytest.mark.source_only

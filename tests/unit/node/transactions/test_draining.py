@@ -12,7 +12,7 @@ from gimmal.client.transactions.commit import commit
 from gimmal.errors import OutOfDisk, OutOfMemory
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data import memory
-from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.memory import WAIT_S_MAX, MemoryLimits
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queue_commands
@@ -197,7 +197,8 @@ def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are
     full.client.incr(f"{{{high}}}other")  # opens the session
     queue, _ = queue_in(full.client, participant)  # with a message there, the commit waits for the participant
     world.run(0.2)
-    world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else 0.05
+    # The second copy waits for memory before it is declined, so a round of replication has to take longer than that.
+    world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else 0.6 * WAIT_S_MAX
     running = Steps(full.client).incr(low, high).produce(queue, 1).commit()
     leader = world.cores[world.leader_address(high)]
     replica = leader.serving.served[coordinator]
@@ -206,7 +207,7 @@ def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are
     leader.serving.components.memory.limits = MemoryLimits(max_memory_bytes=1)
     address, request = next(one for one in full.client.requests if has(COMMIT)(one[1]))
     world.send(address, full.client, encode(request), is_to_node=True)
-    world.run(0.5)
+    world.run(3 * WAIT_S_MAX)
     assert (world.value(high), running.is_done) == (1, False)
     world.peer_fate = lambda address, frame: PEER_DELAY_S
     assert (full.finish(running), world.value(low)) == ([None], 1)
