@@ -63,7 +63,7 @@ _PACE_MESSAGE_BYTES: Final = 512  # what each message counts besides its payload
 _PACE_SLACK_S: Final = 2.0
 
 _STRETCH_MAX: Final = 5.0
-"""Half of these limits hold what a node with the default backlog has waiting, unless the messages are tiny."""
+"""Half of these limits hold a default backlog and what the next leader sends meanwhile, unless messages are tiny."""
 _STRETCH_STEP: Final = 0.125
 _READ_PER_SHRINK: Final = 8
 """A stretched inbox still receives at 7/8 of its reader's rate, or the next node would take it for stopped."""
@@ -121,8 +121,8 @@ class Inbox:
         return max(count / self._max_pending, size_bytes / PENDING_BYTES_MAX)
 
     def stretch(self) -> None:
-        """Raise the limits of a lossless inbox by a step, up to a maximum. They return while messages are taken."""
-        if self._is_lossless:
+        """Raise the limits of a half full lossless inbox by a step, up to a maximum. They return while it is read."""
+        if self._is_lossless and self.is_half_full:
             with self._lock:
                 self._stretch = min(_STRETCH_MAX, self._stretch + _STRETCH_STEP)
 

@@ -38,8 +38,7 @@ class Pauses:
     def stretch(self) -> bool:
         """Make room in the inboxes that cause the pause. Return whether that has ended it."""
         for inbox in self.deadlines:
-            if inbox.is_half_full:
-                inbox.stretch()
+            inbox.stretch()
         return not any(inbox.is_half_full for inbox in self.deadlines)
 
     def is_paused(self, now: float, *, is_shared: bool = False) -> bool:

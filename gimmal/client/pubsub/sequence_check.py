@@ -23,8 +23,10 @@ NodeId: TypeAlias = int
 LONG_BREAK_S: Final = 60.0
 """A leader repeats its last number every 10 to 40 s. So this silence is longer than that of a failover."""
 
-_EARLY_MAX: Final = 1_000
-"""Publications of a new leader that wait for messages of the previous one. The client stops reading long before."""
+EARLY_BYTES_MAX: Final = 64 * 1024 * 1024
+"""With so much of a new leader waiting for the previous one, the client stops reading. A stretched inbox holds it."""
+
+_MESSAGE_BYTES: Final = 128  # about the memory of a waiting message, besides its payload
 
 _PARTS_MAX: Final = limits.VALUE_BYTES_MAX // limits.PUBLICATION_BYTES_MAX + 1
 
@@ -44,6 +46,9 @@ class MessageSink(Protocol):
     def put_failover(self) -> None:
         """Add the gap of an ordinary failover, whose size is unknown."""
 
+    def stretch(self) -> None:
+        """Make room, because messages arrive that could not wait at their node."""
+
     def end(self) -> None:
         """End the subscription."""
 
@@ -62,6 +67,22 @@ class SequenceTracker:
         self.parts: list[bytes] = []
 
 
+def size_of(publication: Publication) -> int:
+    """Return what a publication counts while it waits for a previous leader."""
+    sizes = [_MESSAGE_BYTES + len(payload) for _, _, _, payloads in publication.groups for payload in payloads]
+    return sum(sizes) or _MESSAGE_BYTES
+
+
+class _Early:
+    """The publications of a new leader that wait for messages of the previous one."""
+
+    __slots__ = ("publications", "size_bytes")
+
+    def __init__(self) -> None:
+        self.publications: list[Publication] = []
+        self.size_bytes = 0
+
+
 class SequenceCheck:
     """One topic, and the `inboxes` of its subscriptions."""
 
@@ -72,7 +93,7 @@ class SequenceCheck:
         # every node has a tracker.
         self._epochs: dict[int, int] = {}
         self._leaders: dict[int, NodeId] = {}
-        self._early: dict[NodeId, list[Publication]] = {}  # of new leaders, by node
+        self._early: dict[NodeId, _Early] = {}
         self._now = 0.0  # when the last publication has arrived
 
     @property
@@ -80,16 +101,16 @@ class SequenceCheck:
         """Whether messages of a new leader wait for those of the previous one."""
         return bool(self._early)
 
-    def early_count(self, node: NodeId) -> int:
-        """Return how many publications of a new leader wait."""
-        return len(self._early.get(node, ()))
+    def early_bytes(self, node: NodeId) -> int:
+        """Return the size of the publications of a new leader that wait."""
+        return self._early[node].size_bytes if node in self._early else 0
 
     def awaits(self, node: NodeId) -> bool:
         """Return whether messages of a new leader wait for those of this node."""
         return any(
-            self._leaders.get(partition) == node and self._outstanding(early[0], partition)
+            self._leaders.get(partition) == node and self._outstanding(early.publications[0], partition)
             for early in self._early.values()
-            for partition, *_ in early[0].last_sent
+            for partition, *_ in early.publications[0].last_sent
         )
 
     def advanced_at(self, node: NodeId) -> float:
@@ -100,23 +121,29 @@ class SequenceCheck:
         """Check a publication of a node, and put its messages and gaps into the inboxes."""
         self._now = now
         if node in self._early or self._is_early(node, publication):
-            early = self._early.setdefault(node, [])
-            early.append(publication)
-            if len(early) >= _EARLY_MAX:
-                self.stop_waiting()
+            early = self._early.setdefault(node, _Early())
+            early.publications.append(publication)
+            early.size_bytes += size_of(publication)
             return
         self._accept(node, publication)
         for waiting in list(self._early):
-            if waiting in self._early and not self._is_early(waiting, self._early[waiting][0]):
-                for early_publication in self._early.pop(waiting):
+            if waiting in self._early and not self._is_early(waiting, self._early[waiting].publications[0]):
+                for early_publication in self._early.pop(waiting).publications:
                     self.receive(waiting, early_publication, now)
+                    self._stretch()
 
     def stop_waiting(self) -> None:
         """Continue with the new leaders. Messages of previous ones that have not arrived become gaps."""
         early, self._early = self._early, {}
-        for node, publications in early.items():
-            for publication in publications:
+        for node, waiting in early.items():
+            for publication in waiting.publications:
                 self._accept(node, publication)
+                self._stretch()
+
+    def _stretch(self) -> None:
+        """Make room for messages that have waited. In a pause for them, their node would give the client up."""
+        for inbox in self.inboxes:
+            inbox.stretch()
 
     def on_new_cluster(self) -> None:
         """Start again in another cluster, whose nodes count from the beginning."""

@@ -10,6 +10,7 @@ from threading import Event
 import pytest
 
 import gimmal
+from gimmal.client.pubsub.receiver import Receiver
 from gimmal.node.pubsub.publisher import SUBSCRIBED_WITHIN_S
 from gimmal.testing import LocalCluster
 from tests.integration.channels.listener import accounts_of, listening
@@ -20,6 +21,16 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 pytestmark = pytest.mark.slow
 
 PAYLOAD = bytes(100_000)
+
+
+def flood_through(change, cluster, db, count, changed_after):
+    """Publish, and meanwhile call `change` with the channel's leader."""
+    with ThreadPoolExecutor(1) as operator:
+        for number in range(count):
+            db.publish("news", (number, PAYLOAD), timeout=PATIENCE_S)
+            if number == changed_after:
+                changing = operator.submit(change, cluster.leader_of("news"))
+    changing.result()
 
 
 def test_frozen_subscribers_fail_no_publish_and_cause_no_gap_for_a_healthy_one(full):
@@ -120,23 +131,33 @@ def test_a_burst_of_short_messages_waits_for_a_subscription_that_is_read_later(g
 @pytest.mark.parametrize("change", ["drain", "stop"])
 def test_a_planned_change_costs_a_reader_that_is_seconds_behind_no_message(change, pattern):
     count, changed_after = 1_500, 1_000  # by then the subscription is half full, and so is the backlog
-
-    def flood(cluster, db):
-        with ThreadPoolExecutor(1) as operator:
-            for number in range(count):
-                db.publish("news", (number, PAYLOAD), timeout=PATIENCE_S)
-                if number == changed_after:
-                    changing = operator.submit(getattr(cluster, change), cluster.leader_of("news"))
-        changing.result()
-
     with LocalCluster(4, partitions=4) as cluster, cluster.connect() as db, cluster.connect() as reader:
         news = reader.subscribe("news", pattern=pattern)
         time.sleep(SUBSCRIBED_WITHIN_S)
         with ThreadPoolExecutor(1) as publisher:
-            flooding = publisher.submit(flood, cluster, db)
+            flooding = publisher.submit(flood_through, getattr(cluster, change), cluster, db, count, changed_after)
             for number in range(count):
                 assert news.get(PATIENCE_S) == ("news", [number, PAYLOAD])
                 time.sleep(0.01 if number < changed_after else 0)
+            flooding.result()
+
+
+def test_a_drain_costs_no_message_although_the_backlog_takes_seconds_to_receive(monkeypatch):
+    count, changed_after = 1_900, 1_000  # each leader gets more than its backlog holds
+    take = Receiver._take
+
+    def take_slowly(receiver, link, frames, now):
+        time.sleep(sum(map(len, frames)) / (20 * MB))
+        take(receiver, link, frames, now)
+
+    monkeypatch.setattr(Receiver, "_take", take_slowly)
+    with LocalCluster(4, partitions=4) as cluster, cluster.connect() as db, cluster.connect() as reader:
+        news = reader.subscribe("news")
+        time.sleep(SUBSCRIBED_WITHIN_S)
+        with ThreadPoolExecutor(1) as publisher:
+            flooding = publisher.submit(flood_through, cluster.drain, cluster, db, count, changed_after)
+            for number in range(count):
+                assert news.get(PATIENCE_S) == ("news", [number, PAYLOAD])
             flooding.result()
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.client.pubsub.inbox import Gap
+from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.subscriber import LATE_S
 from gimmal.wire import topics
 from gimmal.wire.messages import Message
@@ -76,15 +76,32 @@ def test_messages_of_the_new_leader_do_not_wait_for_lost_ones(wire: Wire, kind: 
 
 
 @pytest.mark.slow
-def test_the_number_of_waiting_messages_is_limited(wire: Wire) -> None:
-    _, inbox = wire.listen(NEWS)
-    wire.node("a").publish(NEWS, b"1")
-    delay(wire, "a")
+def test_the_new_leader_is_read_slowly_and_within_a_limit_while_the_previous_one_sends(wire: Wire) -> None:
+    inbox, payload = Inbox("news", None, "drop_oldest"), bytes(100_000)
+    wire.subscriber.listen(topics.topic_of(topics.CHANNEL, NEWS), inbox, wire.now)
+    wire.settle()
+    backlog = []
+    for _ in range(60):
+        wire.node("a").publish(NEWS, *[payload] * 10)
+        backlog.append(delay(wire, "a"))
     transfer(wire)
-    for _ in range(1_000):
-        wire.node("b").publish(NEWS, b"2")
-        wire.settle()
-    assert events_of(inbox)[:2] == [Gap("news", 1), b"2"]
+    wire.node("a").broadcaster.tick = lambda *_, **__: None  # its repetitions would overtake the backlog
+    new, counts = wire.subscriber.links["b:3"], []
+    for in_flight in backlog:
+        wire.wait(0.5, step_s=0.5)
+        counts.append(0)
+        while not wire.subscriber.is_ahead(new, wire.now):
+            wire.node("b").publish(NEWS, payload)
+            wire.settle()
+            counts[-1] += 1
+        new.heard_at = wire.now  # as the receiver does during a pause
+        deliver(wire, "a", in_flight)
+        inbox.stretch()
+    rates = [count * len(payload) / 0.5 for count in counts]
+    assert all(2e6 < rate < 10e6 for rate in rates[1:25])  # a node takes a slower reader for stopped
+    assert not any(rates[-20:])
+    assert not inbox.is_half_full  # or the client would pause until the application has caught up
+    assert events_of(inbox) == [payload] * (600 + sum(counts))
 
 
 @KINDS
@@ -171,9 +188,9 @@ def test_the_client_waits_for_as_long_as_the_previous_leader_sends(wire: Wire, k
     wire.node("a").broadcaster.tick = lambda *_, **__: None  # its repetitions would overtake the backlog
     for in_flight in backlog:
         assert (wire.subscriber.is_awaited(old), wire.subscriber.is_awaited(new)) == (True, False)
-        assert (wire.subscriber.is_ahead(old), wire.subscriber.is_ahead(new)) == (False, True)
+        assert not wire.subscriber.is_ahead(old, wire.now)
         wire.wait(0.4)
         deliver(wire, "a", in_flight)
     assert events_of(inbox) == [b"old"] * 10 + [b"new"] * 50
     assert not wire.subscriber.is_awaited(old)
-    assert not wire.subscriber.is_ahead(new)
+    assert not wire.subscriber.is_ahead(new, wire.now)
