@@ -110,6 +110,7 @@ class Inbox:
         self._batch_bytes = 0  # when it was filled
         self.lag = Lag()  # behind from when it is half full until it has been empty
         self._stretch = 1.0  # multiplies both limits
+        self._has_overflowed = False  # since messages were last moved to the batch
 
     @property
     def is_half_full(self) -> bool:
@@ -121,8 +122,11 @@ class Inbox:
         return max(count / self._max_pending, size_bytes / PENDING_BYTES_MAX)
 
     def stretch(self) -> None:
-        """Raise the limits of a half full lossless inbox by a step, up to a maximum. They return while it is read."""
-        if self._is_lossless and self.is_half_full:
+        """Raise the limits of a half full lossless inbox by a step, up to a maximum. They return while it is read.
+
+        An inbox that has overflowed gets no more room until it is read again: its reader has stopped.
+        """
+        if self._is_lossless and self.is_half_full and not self._has_overflowed:
             with self._lock:
                 self._stretch = min(_STRETCH_MAX, self._stretch + _STRETCH_STEP)
 
@@ -158,6 +162,7 @@ class Inbox:
             if not self:
                 self.lag.is_behind, self._in_pace_until, self._stretch = False, math.inf, 1.0
             if not self._has_room(len(payloads), size_bytes):
+                self._has_overflowed = True
                 if self._drops_newest:
                     count = self._count_fitting(payloads)
                     payloads, missed = payloads[:count], len(payloads) - count
@@ -222,6 +227,7 @@ class Inbox:
                     self._events_bytes -= self._batch_bytes
                     self._batched_count += count
                     self._unpaced_bytes += self._batch_bytes + _PACE_MESSAGE_BYTES * count
+                    self._has_overflowed = False
                     self._batch.extend(moved)
                     if self._stretch > 1:
                         read = self._share_of(count, self._batch_bytes)

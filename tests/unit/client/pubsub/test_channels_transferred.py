@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.client.pubsub.inbox import Gap, Inbox
+from gimmal.client.pubsub.inbox import PENDING_BYTES_MAX, Gap, Inbox
 from gimmal.client.pubsub.subscriber import LATE_S
 from gimmal.wire import topics
 from gimmal.wire.messages import Message
@@ -194,3 +194,20 @@ def test_the_client_waits_for_as_long_as_the_previous_leader_sends(wire: Wire, k
     assert events_of(inbox) == [b"old"] * 10 + [b"new"] * 50
     assert not wire.subscriber.is_awaited(old)
     assert not wire.subscriber.is_ahead(new, wire.now)
+
+
+def test_a_subscription_that_nobody_reads_does_not_grow_by_a_transfer(wire: Wire) -> None:
+    inbox, flood = Inbox("news", None, "drop_oldest"), (bytes(PENDING_BYTES_MAX // 64),) * 200
+    wire.subscriber.listen(topics.topic_of(topics.CHANNEL, NEWS), inbox, wire.now)
+    wire.settle()
+    inbox.put(NEWS, flood)
+    wire.node("a").publish(NEWS, b"1")
+    in_flight = delay(wire, "a")
+    transfer(wire)
+    wire.settle()
+    deliver(wire, "a", in_flight)
+    inbox.put(NEWS, flood)
+    assert len(events_of(inbox)) == 1 + 64
+    inbox.put(NEWS, flood[:33])
+    inbox.stretch()
+    assert not inbox.is_half_full  # it was read again
