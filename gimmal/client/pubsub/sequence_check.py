@@ -12,6 +12,7 @@ Protocol: `docs/internals/channels.md`.
 """
 
 import math
+from collections import deque
 from typing import Final, Protocol, TypeAlias
 
 from gimmal.wire import limits
@@ -79,7 +80,7 @@ class _Early:
     __slots__ = ("publications", "size_bytes")
 
     def __init__(self) -> None:
-        self.publications: list[Publication] = []
+        self.publications: deque[Publication] = deque()
         self.size_bytes = 0
 
 
@@ -126,11 +127,20 @@ class SequenceCheck:
             early.size_bytes += size_of(publication)
             return
         self._accept(node, publication)
-        for waiting in list(self._early):
-            if waiting in self._early and not self._is_early(waiting, self._early[waiting].publications[0]):
-                for early_publication in self._early.pop(waiting).publications:
-                    self.receive(waiting, early_publication, now)
-                    self._stretch()
+        while self._early and any(map(self._release, list(self._early))):
+            pass  # one new leader may wait for the messages of another
+
+    def _release(self, node: NodeId) -> bool:
+        """Accept the publications of a new leader that need not wait any longer. Return whether there were any."""
+        early = self._early[node]
+        publications, count = early.publications, len(early.publications)
+        while publications and not self._is_early(node, publications[0]):
+            early.size_bytes -= size_of(publications[0])
+            self._accept(node, publications.popleft())
+            self._stretch()
+        if not publications:
+            del self._early[node]
+        return len(publications) < count
 
     def stop_waiting(self) -> None:
         """Continue with the new leaders. Messages of previous ones that have not arrived become gaps."""

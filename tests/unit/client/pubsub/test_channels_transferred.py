@@ -1,9 +1,11 @@
 """Leadership transfers cause a gap only if messages are missing."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
+from gimmal.client.pubsub import sequence_check
 from gimmal.client.pubsub.inbox import PENDING_BYTES_MAX, Gap, Inbox
 from gimmal.client.pubsub.subscriber import LATE_S
 from gimmal.wire import topics
@@ -25,13 +27,13 @@ def wire() -> Wire:
     return wire
 
 
-def transfer(wire: Wire, source: str = "a", target: str = "b", epoch: int = 2) -> None:
-    """Transfer the leadership of the channel's partition."""
-    last_sent = wire.node(source).broadcaster.last_sent(PARTITION, version=epoch)
+def transfer(wire: Wire, source: str = "a", target: str = "b", epoch: int = 2, partition: int = PARTITION) -> None:
+    """Transfer the leadership of a partition, by default the channel's."""
+    last_sent = wire.node(source).broadcaster.last_sent(partition, version=epoch)
     last_sent.source = wire.node(source).incarnation
-    wire.node(source).broadcaster.stop_leading(PARTITION)
+    wire.node(source).broadcaster.stop_leading(partition)
     wire.node(target).broadcaster.on_last_sent(last_sent)
-    wire.node(target).broadcaster.lead(PARTITION, epoch, version=epoch + 1)
+    wire.node(target).broadcaster.lead(partition, epoch, version=epoch + 1)
 
 
 def delay(wire: Wire, name: str) -> list[tuple[bytes, Message]]:
@@ -211,3 +213,20 @@ def test_a_subscription_that_nobody_reads_does_not_grow_by_a_transfer(wire: Wire
     inbox.put(NEWS, flood[:33])
     inbox.stretch()
     assert not inbox.is_half_full  # it was read again
+
+
+def test_the_work_for_waiting_messages_of_a_pattern_does_not_grow_with_the_partitions_that_move(wire: Wire) -> None:
+    _, inbox = wire.listen(b"n*", kind=topics.PATTERN)
+    backlog = []
+    for partition in range(4):
+        wire.node("a").broadcaster.publish(partition, NEWS, (b"old",))
+        backlog += delay(wire, "a")
+        transfer(wire, partition=partition)
+        wire.settle()
+    for _ in range(50):
+        wire.node("b").publish(NEWS, b"new")
+        wire.settle()
+    with patch.object(sequence_check, "size_of", wraps=sequence_check.size_of) as size_of:
+        deliver(wire, "a", backlog)
+    assert size_of.call_count < 2 * 50
+    assert events_of(inbox) == [b"old"] * 4 + [b"new"] * 50
