@@ -77,10 +77,11 @@ def size_of(publication: Publication) -> int:
 class _Early:
     """The publications of a new leader that wait for messages of the previous one."""
 
-    __slots__ = ("publications", "size_bytes")
+    __slots__ = ("announced", "publications", "size_bytes")
 
     def __init__(self) -> None:
         self.publications: deque[Publication] = deque()
+        self.announced: set[tuple[int, int]] = set()  # the (partition, epoch) of their transfers
         self.size_bytes = 0
 
 
@@ -125,6 +126,8 @@ class SequenceCheck:
             early = self._early.setdefault(node, _Early())
             early.publications.append(publication)
             early.size_bytes += size_of(publication)
+            if publication.last_sent:
+                early.announced.update((partition, epoch) for partition, epoch, _, _ in publication.groups)
             return
         self._accept(node, publication)
         while self._early and any(map(self._release, list(self._early))):
@@ -208,13 +211,18 @@ class SequenceCheck:
             self._put_gap(missed)
 
     def _is_early(self, node: NodeId, publication: Publication) -> bool:
-        """Return whether the previous leader of a partition has sent messages that have not arrived."""
-        return bool(publication.last_sent) and any(
-            epoch == self._epochs.get(partition, epoch) + 1
-            and self._leaders[partition] != node
-            and self._outstanding(publication, partition)
-            for partition, epoch, _, _ in publication.groups
-        )
+        """Return whether the previous leader of a partition has sent messages that have not arrived, or wait."""
+        if not publication.last_sent:
+            return False
+        for partition, epoch, _, _ in publication.groups:
+            known = self._epochs.get(partition, epoch)
+            if epoch == known + 1 and self._leaders[partition] != node and self._outstanding(publication, partition):
+                return True
+            if epoch > known + 1 and any(
+                (partition, epoch - 1) in early.announced for other, early in self._early.items() if other != node
+            ):
+                return True
+        return False
 
     def _outstanding(self, publication: Publication, partition: int) -> int | None:
         """Return how many messages of the previous leader have not arrived; None if the new one does not know."""

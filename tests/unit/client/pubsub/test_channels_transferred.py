@@ -230,3 +230,24 @@ def test_the_work_for_waiting_messages_of_a_pattern_does_not_grow_with_the_parti
         deliver(wire, "a", backlog)
     assert size_of.call_count < 2 * 50
     assert events_of(inbox) == [b"old"] * 4 + [b"new"] * 50
+
+
+@KINDS
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_second_transfer_waits_for_the_backlog_of_the_first(kind: bytes, name: bytes, is_lost: bool) -> None:
+    wire = Wire(table_of("a", "b", "c"))
+    for partition in range(4):
+        wire.node("a").broadcaster.lead(partition, 1)
+    _, inbox = wire.listen(name, kind=kind)
+    wire.node("a").publish(NEWS, b"1")
+    in_flight = delay(wire, "a")
+    for source, target, epoch in (("a", "b", 2), ("b", "c", 3)):
+        transfer(wire, source, target, epoch)
+        wire.node(target).publish(NEWS, b"%d" % epoch)
+        wire.settle()
+    assert events_of(inbox) == []
+    if is_lost:
+        wire.wait(LATE_S + 1.0)
+    else:
+        deliver(wire, "a", in_flight)
+    assert events_of(inbox) == [Gap(name.decode(), 1) if is_lost else b"1", b"2", b"3"]
