@@ -107,11 +107,15 @@ class SequenceCheck:
         """Return the size of the publications of a new leader that wait."""
         return self._early[node].size_bytes if node in self._early else 0
 
-    def awaits(self, node: NodeId) -> bool:
-        """Return whether messages of a new leader wait for those of this node."""
+    def awaits(self, node: NodeId, *, newer_than: int = -1) -> bool:
+        """Return whether messages of a new leader wait for those of this node.
+
+        Only leaders count that have announced themselves with a table whose version is `newer_than` this one.
+        """
         return any(
             self._leaders.get(partition) == node and self._outstanding(early.publications[0], partition)
             for early in self._early.values()
+            if early.publications[0].table_version > newer_than
             for partition, *_ in early.publications[0].last_sent
         )
 

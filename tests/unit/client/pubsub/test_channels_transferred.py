@@ -251,3 +251,35 @@ def test_a_second_transfer_waits_for_the_backlog_of_the_first(kind: bytes, name:
     else:
         deliver(wire, "a", in_flight)
     assert events_of(inbox) == [Gap(name.decode(), 1) if is_lost else b"1", b"2", b"3"]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_last_message_of_a_channel_is_awaited_behind_the_backlog_of_another(wire: Wire, is_lost: bool) -> None:
+    other = next(name for name in (b"a", b"b", b"c") if partition_of(name) != PARTITION)
+    _, inbox = wire.listen(NEWS)
+    wire.listen(other)
+    old, table = wire.node("a"), table_of("a", "b", version=2)
+    rows = [row._replace(replicas=("b",)) if index == PARTITION else row for index, row in enumerate(table.partitions)]
+    backlog = []
+    for _ in range(10):
+        old.publish(other, b"busy")
+        backlog.append(delay(wire, "a"))
+    old.publish(NEWS, b"1")
+    last = delay(wire, "a")
+    transfer(wire)
+    old.table = wire.node("b").table = replace(table, partitions=tuple(rows))
+    old.broadcaster.tick = lambda *_, **__: None  # its repetitions would overtake the backlog
+    wire.subscriber.adopt(old.table)
+    wire.node("b").publish(NEWS, b"2")
+    wire.settle()
+    for in_flight in backlog:
+        wire.wait(0.4)
+        deliver(wire, "a", in_flight)
+    assert events_of(inbox) == []
+    assert len(wire.subscriber.links["a:3"].receivers) == 2
+    deliver(wire, "a", [] if is_lost else last)
+    for _ in range(10):
+        old.publish(other, b"later")
+        wire.wait(0.4)
+    assert events_of(inbox) == [Gap("news", 1) if is_lost else b"1", b"2"]
+    assert len(wire.subscriber.links["a:3"].receivers) == 1
