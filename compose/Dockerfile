@@ -32,6 +32,9 @@ RUN case "$COMPILED" in 1) ;; "") exit 0 ;; *) echo "COMPILED is 1 or empty, not
 COPY . .
 RUN HATCH_BUILD_HOOKS_ENABLE=$COMPILED /opt/gimmal/bin/pip install --quiet --no-cache-dir . \
     && /opt/gimmal/bin/pip uninstall --quiet --yes setuptools pip
+# 5 MB that Python never loads: the symbols of compiled modules, and the bytecode of their source.
+RUN find /opt/gimmal/lib/*/site-packages/gimmal -name '*.so' | while read -r file; do \
+    name=$(basename "$file"); strip "$file" && rm -f "$(dirname "$file")/__pycache__/${name%%.*}".*.pyc || exit 1; done
 
 FROM ${BASE_IMAGE}
 # A new volume at /data takes its owner from this directory. Only /data must be writable, so --read-only works.
