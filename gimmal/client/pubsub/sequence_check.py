@@ -25,9 +25,9 @@ LONG_BREAK_S: Final = 60.0
 """A leader repeats its last number every 10 to 40 s. So this silence is longer than that of a failover."""
 
 EARLY_BYTES_MAX: Final = 64 * 1024 * 1024
-"""With so much of a new leader waiting for the previous one, the client stops reading. A stretched inbox holds it."""
+"""The client stops reading from a new leader when so many bytes of its messages wait for the previous leader."""
 
-_MESSAGE_BYTES: Final = 128  # about the memory of a waiting message, besides its payload
+_MESSAGE_BYTES: Final = 128  # what a waiting message counts besides its payload
 
 _PARTS_MAX: Final = limits.VALUE_BYTES_MAX // limits.PUBLICATION_BYTES_MAX + 1
 
@@ -215,7 +215,7 @@ class SequenceCheck:
             self._put_gap(missed)
 
     def _is_early(self, node: NodeId, publication: Publication) -> bool:
-        """Return whether the previous leader of a partition has sent messages that have not arrived, or wait."""
+        """Return whether the previous leader of a partition has messages that are in flight, or wait themselves."""
         if not publication.last_sent:
             return False
         for partition, epoch, _, _ in publication.groups:
