@@ -4,6 +4,7 @@ import itertools
 import os
 import re
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -116,3 +117,21 @@ def test_a_tier_shows_all_stages_and_fails_if_any_does(
     monkeypatch.setattr(tiers, "command_of", command_of)
     assert tiers.run(SECOND_TIER, []) == (failing is None)
     assert re.findall("output of (.*)", capfd.readouterr().out) == [one.name for one in SECOND_TIER]
+
+
+def test_the_summary_names_the_failed_tests_of_an_earlier_stage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for name, body in (("slow", "raise OSError('no disk')"), ("wheel", "pass")):
+        (tmp_path / f"test_{name}.py").write_text(f"def test_{name}(): {body}", encoding="utf-8")
+
+    def command_of(stage: tiers.Stage, options: list[str]) -> list[str]:
+        return [sys.executable, "-m", "pytest", *options, str(tmp_path / f"test_{stage.name}.py")]
+
+    monkeypatch.setattr(tiers, "command_of", command_of)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    assert not tiers.run([tiers.SLOW, tiers.WHEEL], [])
+    *_, failed_stage, failed_test, passed_stage = capfd.readouterr().out.splitlines()
+    assert failed_stage.endswith("slow  FAILED")
+    assert failed_test.endswith("test_slow: OSError: no disk")
+    assert passed_stage.endswith("wheel")

@@ -23,6 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
+from xml.etree import ElementTree
 
 import pytest
 
@@ -175,14 +176,27 @@ def _lower_priority(pid: int) -> None:
             Path(f"/proc/{pid}/autogroup").write_text("19")
 
 
+def failures_in(report: Path) -> list[str]:
+    """Return a line for each test that has failed, by the JUnit report of a stage."""
+    cases = ElementTree.parse(report).iter("testcase") if report.exists() else ()
+    return [
+        f"{case.get('classname')}::{case.get('name')}: {' '.join(outcome.get('message', '').split())[:300]}"
+        for case in cases
+        for outcome in case
+        if outcome.tag in ("failure", "error")
+    ]
+
+
 def run(stages: Sequence[Stage], options: Sequence[str]) -> bool:
     """Run stages of the second tier, also after a test has failed. Return whether they passed.
 
-    The summary gives the time by which each stage has lengthened the run.
+    The summary gives the time by which each stage has lengthened the run. It repeats the first failures, which the
+    output of later stages has pushed far up.
     """
     statuses, summary = [], []
-    commands = {stage: command_of(stage, options) for stage in stages}
     with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        commands = {stage: command_of(stage, [f"--junitxml={folder / stage.name}", *options]) for stage in stages}
         finish = {one: stack.enter_context(in_background(commands[one])) for one in commands if one.in_background}
         for stage, command in commands.items():
             print(f"\nmake test-all, stage {stage.name}", flush=True)
@@ -192,6 +206,7 @@ def run(stages: Sequence[Stage], options: Sequence[str]) -> bool:
                 continue
             statuses.append(status)
             summary.append(f"{time.monotonic() - started_s:6.0f} s  {stage.name}{'  FAILED' if status else ''}")
+            summary += [f"{'':12}{line}" for line in failures_in(folder / stage.name)[:10]]
             if status not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
                 break
     print("", *summary or ["No test was selected."], sep="\n")
