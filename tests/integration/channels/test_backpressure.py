@@ -147,7 +147,7 @@ def test_a_drain_costs_no_message_although_the_backlog_takes_seconds_to_receive(
     take = Receiver._take
 
     def take_slowly(receiver, link, frames, now):
-        time.sleep(sum(map(len, frames)) / (20 * MB))
+        time.sleep(sum(map(len, frames)) / (10 * MB))
         take(receiver, link, frames, now)
 
     monkeypatch.setattr(Receiver, "_take", take_slowly)

@@ -100,7 +100,7 @@ def test_the_new_leader_is_read_slowly_and_within_a_limit_while_the_previous_one
         deliver(wire, "a", in_flight)
         inbox.stretch()
     rates = [count * len(payload) / 0.5 for count in counts]
-    assert all(5e6 < rate < 20e6 for rate in rates[1:12])  # a node takes a slower reader for stopped
+    assert all(2e6 < rate < 10e6 for rate in rates[1:25])  # a node takes a slower reader for stopped
     assert not any(rates[-20:])
     assert not inbox.is_half_full  # or the client would pause until the application has caught up
     assert events_of(inbox) == [payload] * (600 + sum(counts))
