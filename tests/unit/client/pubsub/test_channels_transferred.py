@@ -253,6 +253,33 @@ def test_a_second_transfer_waits_for_the_backlog_of_the_first(kind: bytes, name:
     assert events_of(inbox) == [Gap(name.decode(), 1) if is_lost else b"1", b"2", b"3"]
 
 
+def test_a_client_stays_at_a_removed_leader_whose_messages_still_wait_for_the_one_before() -> None:
+    table = table_of("a", "b", "c")
+    wire = Wire(table)
+    wire.node("a").broadcaster.lead(PARTITION, 1)
+    _, inbox = wire.listen(NEWS)
+    backlog = []
+    for _ in range(10):
+        wire.node("a").publish(NEWS, b"1")
+        backlog.append(delay(wire, "a"))
+    transfer(wire)
+    wire.settle()
+    wire.node("b").publish(NEWS, b"2")
+    unread = delay(wire, "b")
+    transfer(wire, "b", "c", 3)
+    wire.node("c").publish(NEWS, b"3")
+    for name in ("a", "b"):
+        wire.node(name).broadcaster.tick = lambda *_, **__: None  # repetitions would overtake the backlog
+    wire.subscriber.adopt(replace(table, partitions=tuple(row._replace(replicas=("c",)) for row in table.partitions)))
+    for in_flight in backlog:
+        wire.wait(0.4)
+        deliver(wire, "a", in_flight)
+    deliver(wire, "b", unread)
+    assert events_of(inbox) == [b"1"] * 10 + [b"2", b"3"]
+    wire.wait(LATE_S + 1.0)
+    assert set(wire.wanted) == {"c:3"}
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_the_last_message_of_a_channel_is_awaited_behind_the_backlog_of_another(wire: Wire, is_lost: bool) -> None:
     other = next(name for name in (b"a", b"b", b"c") if partition_of(name) != PARTITION)
@@ -275,6 +302,7 @@ def test_the_last_message_of_a_channel_is_awaited_behind_the_backlog_of_another(
     for in_flight in backlog:
         wire.wait(0.4)
         deliver(wire, "a", in_flight)
+    wire.wait(4.0, step_s=4.0)  # the process was suspended
     assert events_of(inbox) == []
     assert len(wire.subscriber.links["a:3"].receivers) == 2
     deliver(wire, "a", [] if is_lost else last)

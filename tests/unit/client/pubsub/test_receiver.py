@@ -138,6 +138,29 @@ def test_a_confirmation_that_waits_in_the_socket_at_the_timeout_counts(
     run(use, node)
 
 
+def test_a_slow_client_looks_for_a_confirmation_behind_other_messages_at_the_timeout(
+    node: PublishingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def use(receiving: Receiver) -> None:
+        await subscribed(node, receiving, Inbox("news", 100, "drop_oldest"))
+        (socket,), take = receiving._sockets.values(), receiving._take
+
+        def take_slowly(*arguments: Any) -> None:
+            take(*arguments)
+            time.sleep(receiver._TURN_S_MAX)
+            while receiving._confirmations and not socket.poll(1):
+                node.turn()
+
+        for _ in range(8):
+            node.publish(NEWS, b"1")
+            node.turn()
+        assert socket.poll(int(1_000 * TIMEOUT_S))
+        monkeypatch.setattr(receiving, "_take", take_slowly)
+        assert (await listen(receiving, TOPIC, Inbox("news", 100, "drop_oldest"), 0.001)).is_confirmed
+
+    run(use, node)
+
+
 def test_a_subscription_ends_when_it_is_garbage_collected(node: PublishingNode) -> None:
     async def use(receiver: Receiver) -> None:
         client: Any = None
