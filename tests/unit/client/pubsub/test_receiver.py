@@ -5,6 +5,7 @@ import gc
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -143,11 +144,12 @@ def test_a_slow_client_looks_for_a_confirmation_behind_other_messages_at_the_tim
 ) -> None:
     async def use(receiving: Receiver) -> None:
         await subscribed(node, receiving, Inbox("news", 100, "drop_oldest"))
-        (socket,), take = receiving._sockets.values(), receiving._take
+        (socket,), take, delays = receiving._sockets.values(), receiving._take, []
+        monkeypatch.setattr(receiver, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + sum(delays)))
 
         def take_slowly(*arguments: Any) -> None:
             take(*arguments)
-            time.sleep(receiver._TURN_S_MAX)
+            delays.append(receiver._TURN_S_MAX)
             while receiving._confirmations and not socket.poll(1):
                 node.turn()
 
@@ -156,7 +158,7 @@ def test_a_slow_client_looks_for_a_confirmation_behind_other_messages_at_the_tim
             node.turn()
         assert socket.poll(int(1_000 * TIMEOUT_S))
         monkeypatch.setattr(receiving, "_take", take_slowly)
-        assert (await listen(receiving, TOPIC, Inbox("news", 100, "drop_oldest"), 0.001)).is_confirmed
+        assert (await listen(receiving, TOPIC, Inbox("news", 100, "drop_oldest"), 0)).is_confirmed
 
     run(use, node)
 
