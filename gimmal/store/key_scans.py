@@ -1,11 +1,12 @@
 """SCAN and COUNT, which read the keys of a partition in pages. `gimmal.store.scan_cursors` explains their order."""
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from gimmal.store.key_state import Keys
-from gimmal.store.keys import PART, POSITION, TOKEN
+from gimmal.store.keys import DELETE_PREFIX, PART, POSITION, TOKEN
 from gimmal.store.scan_cursors import cursor_of, stamp_after, stamp_of, unread_of
-from gimmal.store.table.names import Listing
+from gimmal.store.table.names import Listing, Names
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import PREFIX
@@ -15,10 +16,10 @@ _SIZED_MAX: Final = 1_024  # the keys whose sizes one step of background work ca
 
 
 def page_length(command: Command) -> int:
-    """Return how many keys one SCAN or COUNT examines, or a command that does more with each key."""
+    """Return how many keys one SCAN, COUNT or DELETE_PREFIX examines, or a command that does more with each key."""
     if command[0] == COUNT:
         return limits.COUNT_EXAMINED_MAX
-    return limits.SCAN_EXAMINED_MAX if command[0] == SCAN else _SIZED_MAX
+    return limits.SCAN_EXAMINED_MAX if command[0] in (SCAN, DELETE_PREFIX) else _SIZED_MAX
 
 
 def count_at_once(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, Any] | None:
@@ -47,8 +48,11 @@ def _unread(command: Command, total: int) -> int:
 
 
 def is_last_page(keys: Keys, command: Command) -> bool:
-    """Return whether a SCAN or COUNT finishes the present keys of its partition."""
-    return _unread(command, len(keys.records)) <= page_length(command)
+    """Return whether a command is certain to finish the present keys of its partition."""
+    length = page_length(command)
+    if command[0] == DELETE_PREFIX:
+        length = min(length, limits.PREFIX_DELETED_MAX)
+    return _unread(command, len(keys.records)) <= length
 
 
 def read_page(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, Any]:
@@ -64,19 +68,31 @@ def read_listed(keys: Keys, now_ms: int, command: Command, listing: Listing, sta
     end = _unread(command, listing.length)
     start = max(0, end - page_length(command))
     has_removals = stamp != stamp_after(keys.removals)
+    found = _live_keys(keys, now_ms, listing.parts(start, end, prefix), has_removals=has_removals)
+    if code == DELETE_PREFIX and len(found) > limits.PREFIX_DELETED_MAX:
+        # Only a page with many matches is shortened, so that a rare prefix takes few commands.
+        start = end - limits.PREFIX_DELETED_MAX
+        found = _live_keys(keys, now_ms, listing.parts(start, end, prefix), has_removals=has_removals)
+    is_only_page = not start and not stamp_of(token)
+    position, token = (-1, keys.removals) if is_only_page else cursor_of(stamp, start)
+    if code == COUNT:
+        return position, token, len(found)
+    return position, token, tuple(found)
+
+
+def _live_keys(
+    keys: Keys, now_ms: int, parts: Iterable[tuple[Names | None, list[bytes]]], *, has_removals: bool
+) -> list[bytes]:
+    """Return the keys of some parts of a listing that still exist, and have not expired."""
     found: list[bytes] = []
-    for names, listed in listing.parts(start, end, prefix):
+    for names, listed in parts:
         if has_removals and (names is None or not keys.table.has_lost_none_of(names)):
             found += [key for key in listed if key in keys.records and not keys.has_expired(key, now_ms)]
         elif (keys.expires_at_ms.floor if names is None else keys.expires_at_ms.floor_of(names.page)) <= now_ms:
             found += [key for key in listed if not keys.has_expired(key, now_ms)]
         else:
             found += listed
-    is_only_page = not start and not stamp_of(token)
-    position, token = (-1, keys.removals) if is_only_page else cursor_of(stamp, start)
-    if code == COUNT:
-        return position, token, len(found)
-    return position, token, tuple(found)
+    return found
 
 
 def page_steps(keys: Keys, command: Command) -> int:

@@ -37,6 +37,7 @@ PAGES = {
     "wire.limits.LOAD_MAX": 3,
     "wire.limits.MEMBERS_MAX": 8,
     "wire.limits.PAGE_BYTES_MAX": 100,
+    "wire.limits.PREFIX_DELETED_MAX": 2,
     "wire.limits.SCAN_EXAMINED_MAX": 4,
 }
 """How much one command reads or loads. A client gets the rest with further ones."""

@@ -23,8 +23,6 @@ from gimmal.wire.quoting import quoted
 logger = logging.getLogger("gimmal.client")
 
 _START: Final = 0, 0
-_DELETED_AT_ONCE: Final = 4_096
-"""Keys that the commands of one step delete: up to 9 ms of work for a node."""
 
 
 class Page(NamedTuple):
@@ -119,8 +117,8 @@ def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
         logger.warning("delete_prefix has found no key: it takes no pattern, so leave out the * of %s", quoted(prefix))
     deleted = 0
     while cursors:
-        sizes = accumulate(min(counts[partition], limits.SCAN_EXAMINED_MAX) for partition in cursors)
-        chosen = [partition for partition, size in zip(cursors, sizes, strict=True) if size <= _DELETED_AT_ONCE]
+        sizes = accumulate(min(counts[partition], limits.PREFIX_DELETED_MAX) for partition in cursors)
+        chosen = [number for number, size in zip(cursors, sizes, strict=True) if size <= limits.PREFIX_DELETED_MAX]
         call = Call([(number, (kv.DELETE_PREFIX, prefix, *cursors[number])) for number in chosen], list)
         for partition, (position, token, number) in zip(chosen, (yield call), strict=True):
             deleted += number

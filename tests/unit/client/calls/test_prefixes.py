@@ -82,13 +82,15 @@ def test_a_prefix_without_keys_takes_one_operation_for_each_node(client: FakeCli
     assert client.operations(kv.DELETE_PREFIX) == []
 
 
-def test_keys_are_deleted_in_steps_of_one_turn_each(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefixes, "_DELETED_AT_ONCE", 100)
+@pytest.mark.parametrize("step", [20, 100])  # fewer and more than a partition has
+def test_keys_are_deleted_in_steps_of_one_turn_each(client, monkeypatch, step):
+    monkeypatch.setattr(limits, "PREFIX_DELETED_MAX", step)
     calls: list[Call[Any]] = []
     assert run_flow(client, prefixes.delete(b"a:", client.core), calls) == 300
     steps = [sum(number for _, _, number in call.results) for call in calls if call.is_write]
     assert sum(steps) == 300
-    assert max(steps) <= 100
+    assert max(steps) <= step
+    assert run_flow(client, prefixes.count(b"", client.core)) == 350
 
 
 @pytest.mark.source_only

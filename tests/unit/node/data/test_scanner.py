@@ -56,6 +56,18 @@ def test_an_incomplete_page_ends_the_result(core: DataPlane, monkeypatch: pytest
     assert sorted(found) == [b"{%s}%d" % (tag, number) for tag in (b"a", b"b", b"c", b"d") for number in range(3)]
 
 
+@pytest.mark.parametrize(("prefix", "deleted"), [(b"{t}", [3] * 6 + [2]), (b"{t}3", [1])])
+def test_only_a_deletion_with_many_matches_takes_many_steps(core, monkeypatch, prefix, deleted):
+    monkeypatch.setattr(limits, "PREFIX_DELETED_MAX", 3)
+    execute(core, *(set_(b"{t}%d" % number) for number in range(20)))
+    position, token, counts = 0, 0, []
+    while position >= 0:
+        command = delete_prefix_command(prefix, position=position, token=token)
+        position, token, count = paged(core, command, home(get(b"{t}")))
+        counts.append(count)
+    assert counts == deleted
+
+
 def test_a_leader_finds_the_keys_to_delete(core: DataPlane) -> None:
     execute(core, *(set_(key) for key in (b"{t}a1", b"{t}b1", b"{t}a2")))
     place = home(get(b"{t}"))
