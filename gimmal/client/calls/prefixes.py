@@ -115,10 +115,13 @@ def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
     cursors = {partition: _START for partition, number in counts.items() if number}
     if not cursors and prefix.endswith(b"*"):
         logger.warning("delete_prefix has found no key: it takes no pattern, so leave out the * of %s", quoted(prefix))
-    deleted = 0
+    deleted = turn = 0
     while cursors:
         sizes = accumulate(min(counts[partition], limits.PREFIX_DELETED_MAX) for partition in cursors)
         chosen = [number for number, size in zip(cursors, sizes, strict=True) if size <= limits.PREFIX_DELETED_MAX]
+        if len(chosen) == 1:  # the leaders take turns, because each rests after a step
+            firsts, turn = core.first_of_each_leader(cursors), turn + 1
+            chosen = [firsts[turn % len(firsts)]]
         call = Call([(number, (kv.DELETE_PREFIX, prefix, *cursors[number])) for number in chosen], list)
         for partition, (position, token, number) in zip(chosen, (yield call), strict=True):
             deleted += number

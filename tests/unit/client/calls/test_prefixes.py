@@ -93,6 +93,12 @@ def test_keys_are_deleted_in_steps_of_one_turn_each(client, monkeypatch, step):
     assert run_flow(client, prefixes.count(b"", client.core)) == 350
 
 
+def test_the_leaders_of_large_partitions_take_turns_to_delete(client, monkeypatch):
+    monkeypatch.setattr(limits, "PREFIX_DELETED_MAX", 2)
+    assert run_flow(client, prefixes.delete(b"a:", client.core)) == 300
+    assert len({address for address, _ in client.operations(kv.DELETE_PREFIX)[:3]}) == 3
+
+
 @pytest.mark.source_only
 def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> None:
     class TwoLeaders(ClientCore):
