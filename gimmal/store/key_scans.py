@@ -22,6 +22,11 @@ def page_length(command: Command) -> int:
     return limits.SCAN_EXAMINED_MAX if command[0] in (SCAN, DELETE_PREFIX) else _SIZED_MAX
 
 
+def _found_max(command: Command) -> int:
+    length = page_length(command)
+    return min(length, limits.PREFIX_DELETED_MAX) if command[0] == DELETE_PREFIX else length
+
+
 def count_at_once(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, Any] | None:
     """Return the only page of a COUNT of all keys, or of those of a Redis database, without reading them.
 
@@ -49,10 +54,7 @@ def _unread(command: Command, total: int) -> int:
 
 def is_last_page(keys: Keys, command: Command) -> bool:
     """Return whether a command is certain to finish the present keys of its partition."""
-    length = page_length(command)
-    if command[0] == DELETE_PREFIX:
-        length = min(length, limits.PREFIX_DELETED_MAX)
-    return _unread(command, len(keys.records)) <= length
+    return _unread(command, len(keys.records)) <= _found_max(command)
 
 
 def read_page(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, Any]:
@@ -65,14 +67,16 @@ def read_page(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, Any]
 def read_listed(keys: Keys, now_ms: int, command: Command, listing: Listing, stamp: int) -> tuple[int, int, Any]:
     """As `read_page`, in the order that the keys had when they had `stamp` (`gimmal.store.scan_cursors`)."""
     code, prefix, _, token = command
-    end = _unread(command, listing.length)
-    start = max(0, end - page_length(command))
+    start = _unread(command, listing.length)
+    lowest, found_max = max(0, start - page_length(command)), _found_max(command)
     has_removals = stamp != stamp_after(keys.removals)
-    found = _live_keys(keys, now_ms, listing.parts(start, end, prefix), has_removals=has_removals)
-    if code == DELETE_PREFIX and len(found) > limits.PREFIX_DELETED_MAX:
-        # Only a page with many matches is shortened, so that a rare prefix takes few commands.
-        start = end - limits.PREFIX_DELETED_MAX
-        found = _live_keys(keys, now_ms, listing.parts(start, end, prefix), has_removals=has_removals)
+    found: list[bytes] = []
+    while start > lowest:  # only many matches shorten a page, so that a rare prefix takes few commands
+        begin = max(lowest, start - found_max)
+        more = _live_keys(keys, now_ms, listing.parts(begin, start, prefix), has_removals=has_removals)
+        if len(more) + len(found) > found_max:
+            break
+        start, found = begin, more + found
     is_only_page = not start and not stamp_of(token)
     position, token = (-1, keys.removals) if is_only_page else cursor_of(stamp, start)
     if code == COUNT:

@@ -64,6 +64,7 @@ class CacheOptions(TypedDict, total=False):
         lease: the seconds after which a waiting caller takes over from a process that has died while computing. The
             client renews the lease for as long as the function runs. The default is 5.
         timeout: the timeout of the requests to the cluster, in seconds. The default is the client's timeout.
+            For `cache_clear`, it limits the whole call.
     """
 
     ttl: Duration | None

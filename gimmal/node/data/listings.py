@@ -88,7 +88,7 @@ class Listings:
         self._cached_listings: dict[_ListingId, _CachedListing] = {}
 
     def read(self, replica: Replica, command: Command, now: Instant) -> tuple[int, int, Any] | None:
-        """Return one page of a SCAN or COUNT in a partition, as (next position, token, keys or their number).
+        """Return one page of the keys of a partition, as (next position, token, keys or their number).
 
         Returns None if a COUNT has to be retried later, because there is no memory for a list of the keys.
         """

@@ -56,10 +56,10 @@ def test_an_incomplete_page_ends_the_result(core: DataPlane, monkeypatch: pytest
     assert sorted(found) == [b"{%s}%d" % (tag, number) for tag in (b"a", b"b", b"c", b"d") for number in range(3)]
 
 
-@pytest.mark.parametrize(("prefix", "deleted"), [(b"{t}", [3] * 6 + [2]), (b"{t}3", [1])])
+@pytest.mark.parametrize(("prefix", "deleted"), [(b"{t}", [3] * 6 + [2]), (b"{t}3", [3, 1]), (b"{t}3:8", [1])])
 def test_only_a_deletion_with_many_matches_takes_many_steps(core, monkeypatch, prefix, deleted):
     monkeypatch.setattr(limits, "PREFIX_DELETED_MAX", 3)
-    execute(core, *(set_(b"{t}%d" % number) for number in range(20)))
+    execute(core, *(set_(b"{t}%d:%d" % (number % 5, number)) for number in range(20)))
     position, token, counts = 0, 0, []
     while position >= 0:
         command = delete_prefix_command(prefix, position=position, token=token)
