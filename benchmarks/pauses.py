@@ -177,7 +177,7 @@ class Scene:
         began_s = time.time()
         for batch in range(4):
             self.db.set_many({f"sample:{batch}:{number}": _VALUE for number in range(5 * _BATCH)}, ttl=1)
-        return time.time() + 3 + 1.5 * (time.time() - began_s) * self.count / (20 * _BATCH)
+        return time.time() + 3 + 3 * (time.time() - began_s) * self.count / (20 * _BATCH)
 
     def set_keys(self, expire_at_s: float = 0.0) -> None:
         for first in range(0, self.count, 5 * _BATCH):

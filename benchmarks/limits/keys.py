@@ -21,10 +21,10 @@ async def keys_of_a_call(trial: Trial) -> None:
     value = value_of(limits.SET_MANY_BYTES_MAX // len(keys) - limits.KEY_BYTES_MAX)
     mapping = dict.fromkeys(keys, value)
     await db.set_many(mapping, TTL_MAX_S)
-    with trial.exceeding(TooLarge):
-        await db.set_many(mapping | {keys[0]: value + b"."})
-    with trial.exceeding(InvalidArgument):
-        await db.get_many([*keys, TAG])
+    trial.begin("exceed")  # larger calls are divided
+    mapping[keys[0]] += b"."
+    await db.set_many(mapping, TTL_MAX_S)
+    assert await db.get_many([*keys, TAG]) == mapping
     with trial.exceeding(InvalidArgument):
         await db.set(keys[0] + ".", 0)
     with trial.exceeding(InvalidArgument):
