@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+PREVIOUS_RELEASE = "a8f0d86c"
+"""The tag or the commit of the release before this one, 0.10.0."""
+
 _GIT = ("git", "-C", str(Path(__file__).parents[2]))
 
 
