@@ -2,6 +2,7 @@
 
 import math
 from collections import Counter
+from types import EllipsisType
 from typing import Any
 
 from gimmal.client.calls.arguments import key_bytes, key_text
@@ -16,6 +17,19 @@ from gimmal.store.queues.tenant_commands import LIST_TENANTS, PAUSE_TENANT, RESU
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.queue_settings import given_of
+
+
+def name_of(call: str, tenant: Key | None) -> bytes:
+    """Return the name of the tenant to which a call is limited.
+
+    The whole queue is `...`, and not None: that is the `tenant` of a message without one, which callers pass on.
+    """
+    if tenant is None:
+        raise InvalidArgument(
+            f"{call}: tenant is None, as for a message without a tenant; name a tenant, or leave out the argument to "
+            f"{call} the whole queue"
+        )
+    return key_bytes("tenant", tenant)
 
 
 def _call_all(shards: QueueShards, command: Command) -> Flow[dict[int, Any]]:
@@ -61,19 +75,19 @@ def purge(shards: QueueShards, group: bytes, tenant: bytes) -> Flow[int]:
     return total
 
 
-def pause(shards: QueueShards, tenant: Key | None, duration: Duration | None) -> Flow[object]:
+def pause(shards: QueueShards, tenant: Key | EllipsisType, duration: Duration | None) -> Flow[object]:
     """Return the flow that pauses a tenant, or the whole queue."""
     duration_s = math.inf if duration is None else seconds("seconds", duration, above_zero=True, may_be_infinite=True)
-    if tenant is None:
+    if tenant is ...:
         if duration is not None:
             raise InvalidArgument("seconds ends only the pause of a tenant: give a tenant, or call resume later")
         return shards.update(given_of(paused=1))
     duration_ms = math.ceil(min(duration_s * 1000, limits.TTL_MS_MAX))
-    return _call_all(shards, (PAUSE_TENANT, key_bytes("tenant", tenant), duration_ms))
+    return _call_all(shards, (PAUSE_TENANT, name_of("pause", tenant), duration_ms))
 
 
-def resume(shards: QueueShards, tenant: Key | None) -> Flow[object]:
+def resume(shards: QueueShards, tenant: Key | EllipsisType) -> Flow[object]:
     """Return the flow that resumes a tenant, or the whole queue."""
-    if tenant is None:
+    if tenant is ...:
         return shards.update(given_of(paused=0))
-    return _call_all(shards, (RESUME_TENANT, key_bytes("tenant", tenant)))
+    return _call_all(shards, (RESUME_TENANT, name_of("resume", tenant)))

@@ -121,6 +121,7 @@ def test_a_tenant_is_listed_paused_and_purged(gimmal: Shell, key: str) -> None:
     assert [one["tenant"] for one in gimmal.json("queue", "consume", key, "-n", "9")[1]["messages"]] == ["b"]
     assert gimmal("queue", "resume", key, "--tenant", "a") == (0, "", "")
     assert gimmal.json("queue", "tenants", key)[1]["tenants"] == [{"tenant": "a", "backlog": 2, "paused_until": None}]
+    assert [gimmal("queue", action, key, "--tenant", "")[0] for action in ("pause", "resume", "purge")] == [2, 2, 2]
     assert [gimmal("queue", "purge", key, "--tenant", tenant)[1] for tenant in "ba"] == ["0\n", "2\n"]
 
 

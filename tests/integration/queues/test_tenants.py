@@ -42,6 +42,30 @@ def test_each_way_to_produce_names_the_tenant(gimmal_cluster, gimmal_prefix):
             db.queue(f"{gimmal_prefix}wide", shards=2, max_in_flight_per_tenant=1)
 
 
+@pytest.mark.parametrize("missing", [None, "", b""])
+def test_a_missing_tenant_never_stands_for_the_whole_queue(gimmal_cluster, gimmal_prefix, missing):
+    async def call_async(name):
+        async with gimmal_cluster.connect_async() as client:
+            await getattr(client.queue(gimmal_prefix), name)(tenant=missing)
+
+    def assert_refused(name):
+        with pytest.raises(gimmal.InvalidArgument, match="tenant"):
+            getattr(queue, name)(tenant=missing)
+        with pytest.raises(gimmal.InvalidArgument, match="tenant"):
+            asyncio.run(call_async(name))
+
+    with gimmal_cluster.connect() as db:
+        queue = db.queue(gimmal_prefix)
+        queue.produce_many(range(3), tenant=[None, "acme", "globex"])
+        assert_refused("pause")
+        assert not queue.stats()["paused"]
+        queue.pause()
+        assert_refused("resume")
+        assert queue.stats()["paused"]
+        assert_refused("purge")
+        assert queue.purge() == 3
+
+
 def test_jobs_take_turns_and_logs_are_followed_on_a_local_store(tmp_path):
     with gimmal.open(tmp_path / "store") as db:
         app = gimmal.App("chat", url=f"gimmal://{tmp_path / 'store'}")

@@ -109,14 +109,14 @@ def test_a_pause_without_an_end_lasts_until_its_own_resume() -> None:
     queue.declare()
     call(queue, tenants.pause, "a", None)
     produce(queue, "a")
-    call(queue, tenants.resume, None)
+    call(queue, tenants.resume, ...)
     waiting = queue.consume(timeout=9)
     queue.client.world.run(1)
     assert not waiting.is_done
     call(queue, tenants.resume, "a")
     assert len(waiting.result()) == 1
     with pytest.raises(InvalidArgument, match="give a tenant"):
-        call(queue, tenants.pause, None, 1)
+        call(queue, tenants.pause, ..., 1)
 
 
 def test_a_consumer_waits_for_a_leader_that_learns_of_the_level_after_it() -> None:
