@@ -93,6 +93,8 @@ def import_(
     compared. Exits with status 1 if keys were left out or differ, or if Redis has served a command that the gateway
     lacks; standard error names them. --check tells most of that while the applications still run, and needs no cluster.
     """
+    if from_redis is not None and not from_redis.strip():  # else all databases of a local Redis would replace keys
+        raise InvalidArgument("import: --from-redis is empty; name a Redis, such as redis://old-host:6379")
     if from_redis is not None and keep_existing:
         raise InvalidArgument("import: --keep-existing is only for standard input; a copy of Redis replaces its keys")
     accept = [name for names in accept_missing or () for name in names.split(",")]

@@ -325,3 +325,9 @@ def test_values_that_exceed_one_reply_are_exported(gimmal, gimmal_cluster, gimma
         status, lines, _ = gimmal("export", gimmal_prefix)
         client.delete_many(keys)
     assert (status, sorted(json.loads(line)["key"] for line in lines.splitlines())) == (0, keys)
+
+
+def test_an_empty_url_of_redis_is_refused(gimmal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.cli.json_lines.commands._import_from_redis", lambda *_, **__: pytest.fail("it imports"))
+    status, _, errors = gimmal("import", "--from-redis", "")
+    assert (status, "--from-redis is empty" in errors) == (2, True)
