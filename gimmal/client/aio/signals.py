@@ -6,6 +6,7 @@ whatever the main thread does, so Ctrl-C, or a `sys.exit` for SIGTERM, may seem 
 
 import asyncio
 import opcode
+import signal
 from types import FrameType
 from typing import Final
 
@@ -25,17 +26,24 @@ def pass_on_signal(error: BaseException) -> bool:
 
 
 def _is_from_signal(error: BaseException) -> bool:
-    """A signal handler gets the frame that it interrupts. That for Ctrl-C is built in, and so has no `raise`."""
+    """The signal handler for Ctrl-C is built in, and so has no frame and no `raise`."""
     trace = error.__traceback__
     assert trace is not None, "the error was raised"
     while (inner := trace.tb_next) is not None:
-        if _has_argument(inner.tb_frame, trace.tb_frame):
+        if _is_signal_handler(inner.tb_frame):
             return True
         trace = inner
     return isinstance(error, KeyboardInterrupt) and trace.tb_frame.f_code.co_code[trace.tb_lasti] != _RAISE
 
 
-def _has_argument(frame: FrameType, wanted: object) -> bool:
-    """It may also be one of `*args`."""
-    groups = (value if type(value) is tuple else (value,) for value in frame.f_locals.values())
-    return any(one is wanted for group in groups for one in group)
+def _is_signal_handler(frame: FrameType) -> bool:
+    """A signal handler gets the frame that it interrupts, maybe in `*args`, unless it has deleted that argument.
+
+    That frame is `f_back`. Its neighbour in the traceback can be another one, because compiled code adds its own.
+    """
+    interrupted, code, values = frame.f_back, frame.f_code, frame.f_locals
+    groups = (value if type(value) is tuple else (value,) for value in values.values())
+    if interrupted is not None and any(one is interrupted for group in groups for one in group):
+        return True
+    installed = (getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals())
+    return any(name not in values for name in code.co_varnames[: code.co_argcount]) and code in installed

@@ -3,9 +3,11 @@
 import asyncio
 import signal
 import sys
+import threading
 from functools import partial
 
 import pytest
+import zmq
 
 from tests.harness.counts import Counts, counts
 from tests.integration.waiting import wait_until
@@ -18,10 +20,25 @@ def _exit(status, number, frame):
     sys.exit(status)
 
 
+def _exit_without_arguments(number, frame):
+    del number, frame
+    sys.exit()
+
+
+def _wait_in_compiled_code():
+    """pyzmq is built with Cython, which adds frames of its own to a traceback."""
+    timer = threading.Timer(0.05, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
+    with zmq.Context() as context, context.socket(zmq.PULL) as silent:
+        timer.start()
+        silent.poll(5_000)
+
+
+PLACES = {"in Python": partial(signal.raise_signal, signal.SIGINT), "in compiled code": _wait_in_compiled_code}
 SIGNAL_HANDLERS = {
     "Ctrl-C": (signal.default_int_handler, KeyboardInterrupt),
     "a lambda": (lambda *_: sys.exit(), SystemExit),
     "one that replaces itself": (partial(_exit, 3), SystemExit),
+    "one that deletes its arguments": (_exit_without_arguments, SystemExit),
 }
 
 
@@ -36,13 +53,14 @@ def loop():
 
 @pytest.mark.parametrize("kind", ["consumer", "subscription"])
 @pytest.mark.parametrize(("on_signal", "error"), SIGNAL_HANDLERS.values(), ids=SIGNAL_HANDLERS)
-def test_a_signal_during_a_handler_ends_the_event_loop(gimmal_cluster, key, loop, kind, on_signal, error):
+@pytest.mark.parametrize("interrupt", PLACES.values(), ids=PLACES)
+def test_a_signal_during_a_handler_ends_the_event_loop(gimmal_cluster, key, loop, kind, on_signal, error, *, interrupt):
     seen, has_last = [], asyncio.Event()
 
     async def handle(payload):
         seen.append(payload)
         if len(seen) == 1:
-            signal.raise_signal(signal.SIGINT)
+            interrupt()
         if payload == "last":
             has_last.set()
 
