@@ -1,11 +1,16 @@
-"""The background producer behind `AsyncQueue.submit`: one task for each queue sends its messages in batches."""
+"""The background producer behind `AsyncQueue.submit`: one task for each queue sends its messages in batches.
+
+The end of `asyncio.run` waits for these tasks, as the exit of a process waits for the messages of threads.
+"""
 
 import asyncio
 import math
+import os
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
-from typing import Final
+from types import AsyncGeneratorType
+from typing import Any, Final, cast
 
 from gimmal.client.calls.flows import AsyncFlowRunner
 from gimmal.client.calls.numbers import Duration
@@ -16,7 +21,38 @@ from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, OperationTimeout
 
-_CANCELLED: Final = "submit: the event loop stopped without `flush` or `close`"
+_INTERRUPTED: Final = "submit: interrupted before the reply, by a signal handler or in a forked process"
+
+
+class _Sender(asyncio.Task[None]):
+    """The task of an outbox. A cancellation only makes it give up in an outage, after the timeout of one batch.
+
+    Catching the cancellation would be too late: the client would have dropped the batch that is on its way.
+    """
+
+    def __init__(self, work: Coroutine[Any, Any, None], outbox: Outbox[Future[str]]) -> None:
+        super().__init__(work, loop=asyncio.get_running_loop())
+        self._outbox = outbox
+        self._pid = os.getpid()
+
+    def cancel(self, msg: Any = None) -> bool:
+        if self._pid != os.getpid():  # the messages and the sockets are those of the parent
+            return super().cancel(msg)
+        if not self.done():
+            self._outbox.may_give_up = True
+        return False
+
+
+async def _delay_end_of_loop(sender: "asyncio.Task[None]") -> AsyncGenerator[None, None]:
+    """Make the loop wait for a task when it closes its generators, unless this one was run to its end before.
+
+    `asyncio.run` waits only for the tasks that it has cancelled, and these may submit messages as they clean up.
+    """
+    try:
+        yield
+    except GeneratorExit:
+        sender.cancel()
+        await asyncio.wait([sender])
 
 
 class AsyncProducer:
@@ -49,7 +85,7 @@ class AsyncProducer:
         future: Future[str] = loop.create_future()
         outbox.add(Submitted(shards, options, message, future, is_worker()))
         if name not in self._task_by_queue:
-            self._task_by_queue[name] = loop.create_task(self._send(run, name, outbox))
+            self._task_by_queue[name] = _Sender(self._send(run, name, outbox), outbox)
             self._task_by_queue[name].add_done_callback(partial(self._on_ended, name, outbox))
         return future
 
@@ -89,29 +125,31 @@ class AsyncProducer:
         return True
 
     async def _send(self, run: AsyncFlowRunner, name: bytes, outbox: Outbox[Future[str]]) -> None:
+        delay = _delay_end_of_loop(self._task_by_queue[name])
+        await anext(delay)
         while outbox.open_count:
             try:
                 self._end_batch(outbox, await run(outbox.start_batch(), None, extra_s=math.inf))
             except Exception as error:  # noqa: BLE001 - each future needs a result
                 self._end_batch(outbox, error)
-            except asyncio.CancelledError:
-                self._end_batch(outbox, OperationTimeout(f"{_CANCELLED} before the reply", maybe_applied=True))
-                raise
         del self._task_by_queue[name]
+        outbox.keep_trying()  # an application may cancel all its tasks, and go on
         if outbox.is_clean:
             del self._outbox_by_queue[name]
+        if not cast("AsyncGeneratorType[None, None]", delay).ag_running:  # else it waits for this task
+            await anext(delay, None)
 
     def _on_ended(self, name: bytes, outbox: Outbox[Future[str]], task: "asyncio.Task[None]") -> None:
-        """Fail the unsent messages of a task that was cancelled, as at the end of `asyncio.run`."""
-        if task.cancelled():
+        """Fail the messages of a task that was interrupted, as by Ctrl-C. Else `close` would wait for them for ever."""
+        if (task.cancelled() or task.exception() is not None) and self._task_by_queue.get(name) is task:
             del self._task_by_queue[name]
-            while outbox.open_count:
-                outbox.start_batch().close()
-                self._end_batch(outbox, ClientClosed(f"{_CANCELLED} before the message was sent"))
+            outbox.batch_all()
+            self._end_batch(outbox, OperationTimeout(_INTERRUPTED, maybe_applied=True))
+            outbox.keep_trying()
 
     def _end_batch(self, outbox: Outbox[Future[str]], outcome: BatchOutcome) -> None:
         for future, result in outbox.results(outcome):
-            if future.cancelled():
+            if future.done():
                 continue
             if isinstance(result, str):
                 future.set_result(result)

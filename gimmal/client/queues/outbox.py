@@ -44,7 +44,7 @@ class Outbox(Generic[F]):
     def __init__(self, queue: object) -> None:
         self.added_count = self.done_count = 0
         self.stored_count = 0  # the messages of the batches that have succeeded
-        self.may_give_up = False  # set by a `close` without a limit: it must not wait one timeout for each batch
+        self.may_give_up = False  # while an exit or a `close` waits without a limit: not one timeout for each batch
         self._outage: Exception | None = None  # of a batch that has timed out since; no further one is sent
         self._queue = queue
         self._unsent: deque[Submitted[F]] = deque()
@@ -78,13 +78,21 @@ class Outbox(Generic[F]):
         """Return the flow that produces the next messages: those with the same settings as the first."""
         unsent = self._unsent
         if self._outage is not None:
-            self._batch += unsent
-            unsent.clear()
+            self.batch_all()
             return _not_sent(self._outage)
         given = unsent[0].shards.given
         while unsent and len(self._batch) < limits.PRODUCE_MAX and unsent[0].shards.given == given:
             self._batch.append(unsent.popleft())
         return _produce(self._batch)
+
+    def batch_all(self) -> None:
+        """Add the unsent messages to the batch, so that they fail with it."""
+        self._batch += self._unsent
+        self._unsent.clear()
+
+    def keep_trying(self) -> None:
+        """Undo `may_give_up`, for the messages that are added later."""
+        self.may_give_up, self._outage = False, None
 
     def results(self, outcome: BatchOutcome) -> Iterator[tuple[F, str | Exception]]:
         """Yield each future of the batch with its id or its error, for the outcome of its flow."""
@@ -183,7 +191,7 @@ def _results_of(outcome: BatchOutcome, count: int) -> list[str | Exception]:
 
 def _not_sent(outage: Exception) -> Flow[list[str]]:
     yield from ()
-    raise ClientClosed(f"submit: not sent, because the client was closed and earlier messages have failed: {outage}")
+    raise ClientClosed(f"submit: not sent, because the client is closing and earlier messages have failed: {outage}")
 
 
 def _messages(count: int) -> str:

@@ -7,6 +7,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -28,6 +29,11 @@ def db(gimmal_cluster: LocalCluster) -> Iterator[gimmal.Client]:
 @pytest.fixture
 def name(gimmal_prefix: str) -> str:
     return f"{gimmal_prefix}tasks"
+
+
+def unanswered(*_: Any, **__: Any) -> Any:
+    yield from ()
+    raise gimmal.OperationTimeout("no reply", maybe_applied=True)
 
 
 def test_messages_keep_their_order_across_handles_and_delivery_options(db: gimmal.Client, name: str) -> None:
@@ -136,19 +142,18 @@ def test_close_gives_up_after_one_batch_has_timed_out(
 ) -> None:
     leases = range(1, 6)  # other settings begin another batch
 
-    def unanswered(*_: Any, **__: Any) -> Any:
+    def unanswered_at_close(*_: Any, **__: Any) -> Any:
         if not is_async:
             own = db._producer.get()
             with own._lock:
                 own._has_messages.wait_for(lambda: own._is_closed, LONG_S)
-        yield from ()
-        raise gimmal.OperationTimeout("no reply", maybe_applied=True)
+        yield from unanswered()
 
     async def run() -> tuple[list[Any], bool]:
         client = await gimmal_cluster.connect_async(timeout=LONG_S)
         return [await client.queue(name, lease=lease).submit("task") for lease in leases], await client.close()
 
-    monkeypatch.setattr(outbox, "produce_many", unanswered)
+    monkeypatch.setattr(outbox, "produce_many", unanswered_at_close)
     if is_async:
         futures, is_clean = asyncio.run(run())
     else:
@@ -177,16 +182,69 @@ def test_asyncio_waits_for_room_reports_failures_and_flushes_at_close(
     assert [message.payload for message in db.queue(name).consume_many(999)] == list(range(500))
 
 
-def test_messages_that_an_event_loop_leaves_behind_are_logged(
-    gimmal_cluster: LocalCluster, name: str, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("when", ["unsent", "on its way", "as a cancelled task cleans up"])
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_the_end_of_asyncio_run_waits_for_the_messages(
+    gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, when: str, is_shared: bool
 ) -> None:
-    async def run() -> list[asyncio.Future[str]]:
-        client = await gimmal.shared_async(f"gimmal://{gimmal_cluster.seeds}")
-        return [await client.queue(name, lease=lease).submit("task") for lease in (1, 2)]  # two batches
+    url, futures, tasks = f"gimmal://{gimmal_cluster.seeds}?timeout={LONG_S}", [], []
 
-    errors = [type(future.exception()) for future in asyncio.run(run())]
-    assert errors == [gimmal.OperationTimeout, gimmal.ClientClosed]
-    assert caplog.text.count("the event loop stopped") == 2
+    async def submit(client: gimmal.AsyncClient) -> None:
+        futures.extend([await client.queue(name, lease=lease).submit(lease) for lease in (30, None, 30)])  # 3 batches
+
+    async def clean_up(client: gimmal.AsyncClient) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await submit(client)
+
+    async def run() -> gimmal.AsyncClient:
+        client = await (gimmal.shared_async(url) if is_shared else gimmal.connect_async(url))
+        if when == "as a cancelled task cleans up":
+            tasks.append(asyncio.create_task(clean_up(client)))
+        else:
+            await submit(client)
+        if when != "unsent":
+            await asyncio.sleep(0)
+        return client
+
+    asyncio.run(asyncio.run(run()).close(0))
+    assert [message.id for message in db.queue(name).consume_many(9)] == [future.result() for future in futures] != []
+
+
+def test_a_cancellation_gives_up_in_an_outage_and_later_messages_are_sent(
+    gimmal_cluster: LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        async with gimmal_cluster.connect_async(timeout=LONG_S) as client:
+            monkeypatch.setattr(outbox, "produce_many", unanswered)
+            futures = [await client.queue(name, lease=lease).submit("task") for lease in (1, 2, 3)]
+            others = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in others:  # as `asyncio.run` does
+                task.cancel()
+            await asyncio.wait(others)
+            assert [type(one.exception()) for one in futures] == [gimmal.OperationTimeout, *[gimmal.ClientClosed] * 2]
+            monkeypatch.undo()
+            assert await (await client.queue(name).submit("later"))
+
+    asyncio.run(run())
+
+
+def test_an_interrupt_while_a_batch_is_sent_ends_the_loop_and_fails_the_messages(
+    gimmal_cluster: LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    futures = []
+
+    async def run() -> None:
+        client = await gimmal.shared_async(f"gimmal://{gimmal_cluster.seeds}")
+        futures.extend([await client.queue(name, lease=lease).submit("task") for lease in (1, 2)])
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(outbox, "produce_many", mock.Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(run())
+    assert [type(future.exception()) for future in futures] == [gimmal.OperationTimeout] * 2
+    assert "submit failed for 2 submitted messages" in caplog.text
 
 
 @pytest.mark.slow
