@@ -34,6 +34,7 @@ _WATCH_S: Final = 10.0
 """The longest wait of one request. A waiter notices an outage after it, and raises the error."""
 
 _LEASE_S: Final = 30.0
+_ON_POOLS: Final = claims.advice_on_pools(awaits=True)
 
 
 @dataclass(slots=True)
@@ -65,7 +66,8 @@ class AsyncLock(ProcessBound):
     could do harm, pass `token` to the resource that the lock protects, and have the resource refuse any token that is
     lower than one it has seen.
 
-    Renewals end with the release, when the client is closed, or with the process. A forked child holds nothing.
+    The client's `close` releases a lock whose lease is renewed. If the process exits without it, the lease runs out. A
+    fixed lease lasts its time in both cases. A forked child holds nothing.
 
     A task can also release or extend a lock that another one has acquired through this object. If it has inherited
     the holder's `contextvars`, as with `shield` or `to_thread` of asyncio, it acts for that holder until its release.
@@ -141,7 +143,7 @@ class AsyncLock(ProcessBound):
         token = self._token_of_caller()
         if not token:
             unclear = "the call may be meant for another holder, so use the lock where it was acquired"
-            advice = unclear if self._token_by_holder else "acquire it first"
+            advice = unclear + _ON_POOLS if self._token_by_holder else "acquire it first"
             raise with_key(StaleLease(f"lock {quoted(self.name)} is not held here: {advice}"), self.name)
         return token
 
@@ -220,7 +222,7 @@ class AsyncLock(ProcessBound):
             own = None if endless is None else endless.lease_by_key.get(self._key)
             if own and own.is_renewed and not own.is_inherited and (yield from claims.has_key(self._commands, own)):
                 problem = "the caller holds it already, and would wait for ever; acquire it once, or pass a timeout"
-                raise with_key(InvalidArgument(f"lock {quoted(self.name)}: {problem}"), self.name)
+                raise with_key(InvalidArgument(f"lock {quoted(self.name)}: {problem}{_ON_POOLS}"), self.name)
             is_free = False
             while not is_free:
                 if (left_s := give_up_at - time.monotonic()) <= 0:

@@ -68,6 +68,7 @@ class Lease(Renewable):
         self.owner = ""  # the value of the key, if this process has claimed it
         self._pid = os.getpid()
         self._commands = commands
+        self._is_given_up = False
         self._lost_at = math.inf  # when a call was sent that has found another version
         self._certain_until = _certain_end(sent_at, seconds)
         self._wanted_until = -math.inf  # by `extend`; no renewal shortens that
@@ -81,7 +82,12 @@ class Lease(Renewable):
     def is_certain(self, now: float) -> bool:
         """Return whether the key is still there, unless somebody has deleted it since the latest renewal."""
         certain_until, lost_at = self._known()
-        return now < certain_until and lost_at == math.inf
+        return now < certain_until and lost_at == math.inf and not self._is_given_up
+
+    def give_up(self) -> None:
+        """End the renewals and the certainty, before another thread or task than the holder deletes the key."""
+        self._is_given_up = True
+        self.end()
 
     def has_run_out(self, now: float) -> bool:
         """Return whether a lack of renewals may have ended the lease, rather than a write to its key."""
@@ -164,7 +170,12 @@ class Renewals:
         return calls
 
 
+def claimed_in(held: dict[Renewable, object]) -> list[Lease]:
+    """Return the renewed leases whose keys this process has claimed."""
+    return [lease for lease in held.copy() if isinstance(lease, Lease) and lease.owner]
+
+
 def end_all(held: dict[Renewable, object]) -> None:
-    """End the renewals of a client that closes. Its leases run out."""
+    """End the renewals of a client that closes. What it has not released runs out."""
     for lease in held.copy():
         lease.end()

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 
 from gimmal.client.calls.flows import BackgroundStep
-from gimmal.client.keys.leases import WAIT_MAX_S, Renewable, Renewals, end_all
+from gimmal.client.keys.leases import WAIT_MAX_S, Lease, Renewable, Renewals, claimed_in, end_all
 from gimmal.system.calls import read_clock_with_sleep
 from gimmal.wire.quoting import quoted
 
@@ -42,6 +42,10 @@ class RenewalThread:
             except RuntimeError as error:  # as in `atexit` from Python 3.12 on. The caller has its key already
                 self._is_started.release()
                 logger.warning("the lease of %s is not renewed: %s", quoted(lease.key), error)
+
+    def claimed(self) -> list[Lease]:
+        """Return the leases of the client's locks, and of other keys that it has claimed."""
+        return claimed_in(self._held)
 
     def stop(self) -> None:
         """Let the thread end."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import multiprocessing
 import sys
 import threading
 import time
@@ -12,7 +13,9 @@ from unittest import mock
 import pytest
 
 import gimmal
+from gimmal.client.keys.claims import free_all
 from gimmal.errors import LockNotAvailable, StaleLease
+from gimmal.store.keys import GET
 from gimmal.system.calls import CLOCK_WITH_SLEEP
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
@@ -250,6 +253,122 @@ def test_a_holder_that_would_wait_for_itself_gets_an_error(gimmal_cluster, db, g
                 pass
             assert not again.acquire(timeout=0.01)
         assert lock.is_held
+
+
+def test_the_errors_about_a_thread_of_a_pool_name_to_thread(db, gimmal_prefix):
+    lock = db.lock(gimmal_prefix)
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        assert first.submit(lock.acquire).result()
+        with pytest.raises(gimmal.InvalidArgument, match=r"holds it already.*asyncio\.to_thread"):
+            first.submit(db.lock(gimmal_prefix).acquire).result()
+        assert not second.submit(lock.acquire, 0).result()
+        with pytest.raises(StaleLease, match=r"not held here.*asyncio\.to_thread"):
+            second.submit(lock.release).result()
+
+
+@pytest.fixture(params=["threads", "asyncio"])
+def connect(request):
+    """Return a function that connects a client of each kind, and returns it with what runs its calls."""
+    with asyncio.Runner() as runner:
+
+        async def connected(seeds, **options):
+            return await gimmal.connect_async(seeds, **options)
+
+        def connect_async(seeds, **options):
+            client = runner.run(connected(seeds, **options))
+            return client, runner.run
+
+        def connect_threads(seeds, **options):
+            return gimmal.connect(seeds, **options), lambda result: result
+
+        yield connect_threads if request.param == "threads" else connect_async
+
+
+def test_close_releases_only_its_own_renewed_locks(gimmal_cluster, db, gimmal_prefix, connect):
+    client, run = connect(gimmal_cluster.seeds, timeout=60)
+    options = {"default": {}, "renewed": {"lease": 90, "renew": True}, "fixed": {"lease": 90}, "lost": {}}
+    locks = {name: client.lock(gimmal_prefix + name, **given) for name, given in options.items()}
+    assert all(run(lock.acquire()) for lock in locks.values())
+    db.set(f"lock:{gimmal_prefix}lost", "the next holder")
+    assert run(client.close())
+    assert [name for name in locks if db.exists(f"lock:{gimmal_prefix}{name}")] == ["fixed", "lost"]
+    assert [name for name, lock in locks.items() if lock.is_held] == ["fixed"]
+
+
+@pytest.mark.slow
+def test_close_releases_a_lock_before_its_local_store_exits(tmp_path, connect):
+    for _ in range(2):
+        client, run = connect(f"gimmal://{tmp_path}", timeout=60)
+        assert run(client.lock("one instance").acquire(timeout=0))
+        run(client.close())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [None, 0])
+def test_close_leaves_a_lock_to_its_lease_in_an_outage(connect, limit, caplog):
+    with LocalCluster(1) as cluster:
+        client, run = connect(cluster.seeds, timeout=60)
+        lock = client.lock("report")
+        assert run(lock.acquire())
+    if limit is None:
+        client._timeout = 0.2
+    assert run(client.close(limit))
+    assert not lock.is_held
+    assert "locks may stay taken until their leases run out: 1" in caplog.text
+
+
+def test_a_waiter_of_a_closing_client_does_not_take_the_released_lock(gimmal_cluster, db, gimmal_prefix):
+    async def use():
+        client = await gimmal_cluster.connect_async(timeout=60.0)
+        assert await client.lock(gimmal_prefix).acquire()
+        waiter = asyncio.create_task(client.lock(gimmal_prefix).acquire())
+        assert not await client.lock(gimmal_prefix).acquire(timeout=0)
+
+        def slowly(*arguments):  # as if another partition replied late
+            yield from free_all(*arguments)
+            while not waiter.done():
+                yield client._commands.one((GET, b"any"))
+
+        with mock.patch("gimmal.client.aio.client.free_all", slowly):
+            await client.close()
+        assert isinstance(waiter.exception(), gimmal.ClientClosed)
+
+    asyncio.run(use())
+    assert not db.exists(f"lock:{gimmal_prefix}")
+
+
+@pytest.mark.slow
+def test_close_leaves_the_lock_of_a_handler_that_still_runs(gimmal_cluster, db, gimmal_prefix):
+    client, has_lock, may_end = gimmal_cluster.connect(timeout=60.0), threading.Event(), threading.Event()
+
+    def handle(_):
+        client.lock(gimmal_prefix).acquire()
+        has_lock.set()
+        may_end.wait(60)
+
+    client.queue(gimmal_prefix).produce("job")
+    client.queue(gimmal_prefix).start_consumer(handle)
+    assert has_lock.wait(60)
+    assert not client.close(0.05)
+    assert db.exists(f"lock:{gimmal_prefix}")
+    may_end.set()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("has_own", [False, True])
+def test_close_in_a_forked_child_releases_no_lock_of_its_parent(db, gimmal_prefix, has_own):
+    def close():
+        assert not has_own or db.lock(f"{gimmal_prefix}child").acquire()
+        db.close()
+
+    with db.lock(gimmal_prefix):
+        child = multiprocessing.get_context("fork").Process(target=close)
+        child.start()
+        child.join(60)
+        assert child.exitcode == 0
+        assert list(db.scan(f"lock:{gimmal_prefix}")) == [f"lock:{gimmal_prefix}"]
 
 
 def test_a_holder_waits_if_its_lock_is_going_to_end_or_has_another_holder(db, gimmal_prefix):
