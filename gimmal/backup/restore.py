@@ -42,7 +42,7 @@ from gimmal.client.core.workers import as_worker
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.low_level import LowLevelClient
 from gimmal.client.sync.client import Client
-from gimmal.cluster.table import RESTORE_LEVEL, Table
+from gimmal.cluster.table import Table
 from gimmal.errors import (
     CommandError,
     DataLost,
@@ -167,7 +167,7 @@ def load_backup(
     raise to cancel the restore. Nothing else may use `client` meanwhile, because it alone is not kept out.
 
     Raises:
-        FeatureNotEnabled: the backup, or a restore as such, needs a higher feature level than the cluster has.
+        FeatureNotEnabled: the backup needs a higher feature level than the cluster has.
         OutOfMemory, OutOfDisk: the backup does not fit.
         CommandError: the cluster is not empty, or another restore was faster.
         RestoreIncomplete: the cluster stays closed. After all other errors its data is unchanged.
@@ -175,15 +175,14 @@ def load_backup(
     low_level, backup = LowLevelClient(client), inspection.backup
     before = statuses_of(client, timeout)
     table, mark = _table_of(low_level.core), mark_in(before)
-    level, what = max((backup.level, "the backup"), (RESTORE_LEVEL, "keeping clients out"))
 
     def run_prepare() -> None:
         flow = prepare(backup, low_level.core, low_level.deliveries, replace=replace or mark.is_unfinished)
         low_level.run_flow(flow, timeout, extra_s=math.inf)
 
     with _leaving_closed(is_closed=mark.is_unfinished):
-        if level > table.level:
-            raise FeatureNotEnabled(f"restore: {not_enabled(what, level, table.level)}")
+        if backup.level > table.level:
+            raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, table.level)}")
         needs, with_cache = what_fits(needs_by_node(inspection.footprints, table), before)
     if not mark.is_unfinished:
         on_checked()

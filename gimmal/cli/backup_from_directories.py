@@ -175,7 +175,7 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             is_consistent=is_complete,
             is_one_instant=is_complete,
             offset_ms=salvage.offset_ms,
-            level=level,
+            level=max(level, version.OLDEST_LEVEL),
             began_at_first_level=any(one.table and one.table.began_at_first_level for one in memberships),
         )
         return contents, Findings(salvage, nodes.surveys, outcomes)

@@ -143,7 +143,7 @@ def member_bytes(kind: int, member: bytes, value: bytes) -> int:
 class Summary(NamedTuple):
     """The head of a packed collection. Behind it are the members and their values, as two lists of msgpack.
 
-    Snapshots have this form from level 9 on, so it is a stored format.
+    Snapshots have this form, so it is a stored format.
     """
 
     kind: int

@@ -50,6 +50,7 @@ class Keys:
         "deleted",
         "expires_at_ms",
         "footprint",
+        "level",
         "locks",
         "on_change",
         "owners",
@@ -64,6 +65,7 @@ class Keys:
         self.owners = SortedMap()
         self.deleted = Deleted()  # shared with the queues of the partition
         self.locks: dict[Any, bytes] = {}  # shared with its transactions, which alone change it
+        self.level = 0  # see `Engine.level`
         self.removals = 0  # never decreases, except in `discard`
         # Recent deletions and TTL changes, which versions do not show. None until a transaction needs them.
         self.changes: Changes | None = None
@@ -243,6 +245,7 @@ class Keys:
         that it changes.
         """
         other = Keys(Footprint())
+        other.level = self.level
         other.collections.generation = self.collections.generation + 1
         for key in keys:
             record = self.records.get(key)

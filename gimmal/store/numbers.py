@@ -3,16 +3,16 @@
 The numbers are derived from the position in the log.
 
 Clients keep these numbers, so they must never decrease. A restore therefore jumps past the highest one in its backup,
-with SKIP_NUMBERS. The two entries that only take a position in the log are defined here too: NOOP and DIGEST_MARK.
+with SKIP_NUMBERS. The entries that `Engine.apply` itself acts on are defined here too: NOOP, DIGEST_MARK and SET_LEVEL.
 """
 
 from typing import Final, TypeAlias
 
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import Part
+from gimmal.wire.commands import Part, since
 from gimmal.wire.permissions import ADMIN
-from gimmal.wire.schema import POSITIVE, Int
+from gimmal.wire.schema import LEVEL, POSITIVE, Int
 
 PART: Final[Part] = Part("numbers")
 
@@ -64,3 +64,7 @@ NOOP: Final = PART.internal(66, "no-op", _do_nothing, may_free=False)
 
 DIGEST_MARK: Final = PART.internal(79, "digest mark", _do_nothing, POSITIVE, may_free=False)
 """The entry at which replicas are compared. Its argument identifies the comparison: `gimmal.node.data.digests`."""
+
+SET_LEVEL: Final = PART.internal(78, "set level", _do_nothing, LEVEL, may_free=False)
+"""Gives the entries after it the effects of a feature level: `Engine.level`."""
+since(10, SET_LEVEL)

@@ -140,7 +140,7 @@ def _append(
 ) -> None:
     """Append entries to the log of a stopped node. With `after_snapshots`, snapshots replace all earlier entries."""
     cluster = node.core.control.cluster
-    log = WriteAheadLog(node.segments, cluster, level=FEATURE_LEVEL)
+    log = WriteAheadLog(node.segments, cluster)
     log.has_failed = after_snapshots  # a start writes the log anew after an error of the disk
     list(log.restore(cluster))
     last, epoch = log.replicas[partition].last, log.replicas[partition].last_epoch
@@ -154,7 +154,6 @@ def _backup_of(directory: Path, cluster: bytes) -> bytes:
     file = BytesIO()
     writer = BackupWriter(file.write, cluster, b"mark", _NOW_MS)
     for partition, (last, engine) in states_of(directory).items():
-        engine.level = FEATURE_LEVEL
         for index, chunk in enumerate(backup_chunks(engine, _CHUNK_BYTES, INTEGER_MAX)):
             writer.add(partition, index, highest_number(engine, last), pack_tree(chunk))
     writer.finish(_NOW_MS, level=FEATURE_LEVEL)

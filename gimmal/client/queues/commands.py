@@ -4,6 +4,8 @@ The commands lack the key of their shard, which `QueueShards.part` adds. Their r
 the arguments mean. Those that settle deliveries are in `gimmal.client.queues.settle`.
 """
 
+from typing import Final
+
 from gimmal.store.queues.commands import (
     CANCEL,
     CONSUME,
@@ -24,6 +26,8 @@ from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire.queue_settings import LATER, Given, Settings
+
+_WITH_TENANTS: Final = True
 
 
 def choose_command(given: Given, *, will_produce: bool, chooser: DeclaringProcess) -> Command:
@@ -69,7 +73,7 @@ def schedule_command(
 def consume_command(
     group: bytes, *, client: bytes, consumer: bytes, request: int, count: int, wait_ms: int, lease_ms: int, credit: int
 ) -> Command:
-    return CONSUME, group, (client, consumer), request, (count, wait_ms, lease_ms, credit)
+    return CONSUME, group, (client, consumer), request, (count, wait_ms, lease_ms, credit), _WITH_TENANTS
 
 
 def cancel_consume_command(group: bytes, *, client: bytes, request: int) -> Command:
@@ -77,7 +81,7 @@ def cancel_consume_command(group: bytes, *, client: bytes, request: int) -> Comm
 
 
 def peek_command(group: bytes, *, state: int | None, skip: int, limit: int) -> Command:
-    return PEEK, group, state, skip, limit
+    return PEEK, group, state, skip, limit, _WITH_TENANTS
 
 
 def list_messages_command(group: bytes, *, state: int, limit: int) -> Command:
@@ -85,11 +89,11 @@ def list_messages_command(group: bytes, *, state: int, limit: int) -> Command:
 
 
 def read_retained_command(*, after: int, limit: int) -> Command:
-    return READ_RETAINED, after, limit
+    return READ_RETAINED, after, limit, _WITH_TENANTS
 
 
 def dead_letters_command(group: bytes, *, after: int, limit: int) -> Command:
-    return DEAD_LETTERS, group, after, limit
+    return DEAD_LETTERS, group, after, limit, _WITH_TENANTS
 
 
 def end_dead_letters_command(group: bytes, *, requeue: bool, limit: int) -> Command:

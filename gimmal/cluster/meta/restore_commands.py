@@ -12,7 +12,7 @@ from typing import Final
 
 from gimmal.cluster.meta.command_table import DONE, Outcome, Proposer, Result, define, refused
 from gimmal.cluster.meta.state import MetaState
-from gimmal.cluster.table import RESTORE_LEVEL, RestoreMark
+from gimmal.cluster.table import RestoreMark
 from gimmal.types import Command
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Row
 
@@ -28,9 +28,7 @@ def _begin_restore(state: MetaState, index: int, command: Command) -> Result:
     return Result(Outcome.DONE, index)
 
 
-BEGIN_RESTORE: Final = define(
-    24, "restore", _begin_restore, Proposer.OPERATOR, Row(POSITIVE, NATURAL, BOOL), since=RESTORE_LEVEL
-)
+BEGIN_RESTORE: Final = define(24, "restore", _begin_restore, Proposer.OPERATOR, Row(POSITIVE, NATURAL, BOOL))
 """(random token, number of the last restore, whether that is unfinished): returns the number of the new restore.
 
 It takes the place of an unfinished one. The command names the mark that its sender has seen, so a late copy cannot
@@ -46,7 +44,7 @@ def _end_restore(state: MetaState, index: int, command: Command) -> Result:
     return DONE
 
 
-END_RESTORE: Final = define(25, "end restore", _end_restore, Proposer.OPERATOR, Row(POSITIVE), since=RESTORE_LEVEL)
+END_RESTORE: Final = define(25, "end restore", _end_restore, Proposer.OPERATOR, Row(POSITIVE))
 """(number of the restore): lets clients in again."""
 
 

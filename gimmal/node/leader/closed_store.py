@@ -9,6 +9,8 @@ for clients from before the store was last closed, because they cannot return.
 
 from collections.abc import Callable
 
+from gimmal.cluster.table import Table
+
 
 class ClosedStore:
     """The facts that the launcher has read from the directory of a store. By default, nothing is known.
@@ -16,14 +18,11 @@ class ClosedStore:
     - `has_ended` returns whether a client, by its id, was a user of the store before that was last closed.
     - `closed` has the ids of those that have ended in order, one after the other.
     - `is_first_node`: the store had no user until this node was started.
-
-    `is_local` says whether this is the node of a local store at all.
     """
 
     def __init__(
         self, has_ended: Callable[[bytes], bool] | None = None, *, closed: bytes = b"", is_first_node: bool = False
     ) -> None:
-        self.is_local = has_ended is not None
         # The partitions whose timers catch up with the time for which the store was closed. Operations wait meanwhile,
         # or the first ones would see a queue that is long idle, or a message in flight to a process that has exited.
         # Each partition has the last entry that its timers have proposed; 0 until they have run.
@@ -32,6 +31,10 @@ class ClosedStore:
         self._closed = closed
         self._is_first_node = is_first_node
         self._led: set[int] = set()
+
+    def runs_alone(self, table: Table | None) -> bool:
+        """Return whether this is the node of a local store that has not grown into a cluster."""
+        return self._has_ended is not None and table is not None and len(table.nodes) == 1
 
     def has_ended(self, client: bytes) -> bool:
         """Return whether a client is known to have ended."""

@@ -64,11 +64,8 @@ class WriteAheadLog:
         LogError: the log cannot be read.
     """
 
-    def __init__(
-        self, files: SegmentStorage, cluster: bytes, *, is_deleted: bool = False, last_frame: int = 0, level: int = 0
-    ) -> None:
+    def __init__(self, files: SegmentStorage, cluster: bytes, *, is_deleted: bool = False, last_frame: int = 0) -> None:
         self._files = files
-        self._level = level  # the feature level in the journal
         reader = log_reader(files)
         if reader.cluster not in (b"", cluster):
             raise ConfigError(
@@ -395,7 +392,6 @@ class WriteAheadLog:
             waiting, waiting_bytes = [_COPY_BEGINS], 0
             for written, (partition, replica) in enumerate(self.replicas.items()):
                 yield written * 100 // len(self.replicas)
-                replica.engine.level = self._level
                 for frames in state_parts(partition, replica, is_repeated=True):
                     waiting += frames
                     waiting_bytes += sum(map(len, frames))

@@ -720,10 +720,11 @@ class Queues:
     no message of a deleted queue with the same name.
     """
 
-    __slots__ = ("deleted", "deleted_last", "footprint", "keeps_default_groups", "shards")
+    __slots__ = ("deleted", "deleted_last", "footprint", "keeps_default_groups", "level", "shards")
 
     def __init__(self, footprint: Footprint) -> None:
         self.shards: dict[bytes, Shard] = {}
+        self.level = 0  # see `Engine.level`
         self.deleted_last = 0
         self.keeps_default_groups = False
         self.deleted = Deleted()

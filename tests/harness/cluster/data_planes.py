@@ -21,6 +21,7 @@ from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.store import keys as kv
 from gimmal.types import Command, Incarnation, Instant
+from gimmal.version import FEATURE_LEVEL
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import (
@@ -40,7 +41,7 @@ TABLE = static_table(CLUSTER, [StaticNode("n1", "h:1", "h:2", "h:3")], PARTITION
 TWO_NODES = static_table(CLUSTER, [StaticNode(name, "h:1", "h:2", "h:3") for name in ("n1", "n2")], PARTITIONS)
 START = Instant(5_000.0, 1_700_000_000_000)
 ONE = pack_value(1)
-NEW = b"\0" * 7 + b"\2"  # version 2: the first entry is the no-op of the epoch
+NEW = b"\0" * 7 + b"\3"  # version 3: the first entries are the no-op of the epoch, and the level
 
 
 class DataPlanes:
@@ -55,6 +56,7 @@ class DataPlanes:
         memory: MemoryLimits | None = None,
         replicas: tuple[str, ...] = (),
         log_bytes: int = LOG_BYTES,
+        level: int = FEATURE_LEVEL,
     ) -> None:
         names = names or ("n1", "n2", "n3")
         replicas = replicas or names
@@ -66,7 +68,7 @@ class DataPlanes:
         table = static_table(CLUSTER, static_nodes(*names), PARTITIONS)
         self.incarnations = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes}
         row = PartitionRow(replicas[0], 1, 1, replicas, self.in_sync(*replicas))
-        self.table = replace(table, partitions=(row,) * PARTITIONS)
+        self.table = replace(table, partitions=(row,) * PARTITIONS, level=level)
         self.planes = {name: new_plane(name, memory, random.Random(1), self.instant(), log_bytes) for name in names}
         self.adopt()
 

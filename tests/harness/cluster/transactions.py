@@ -6,9 +6,10 @@ running = buffer.commit()                 a `RunningFlow`; `result()` is availab
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any, Self
+
+import pytest
 
 from gimmal.client.calls.flows import Flow
 from gimmal.client.core.calls import Call
@@ -16,8 +17,6 @@ from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.read_versions import VersionedRead, versioned
-from gimmal.cluster.table import Table
-from gimmal.node.transactions import early_return
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.engine import Engine
 from gimmal.store.transactions.commands import ID_BYTES
@@ -76,9 +75,10 @@ class Steps:
         return RunningFlow(self.client, flow, timeout, 0.0)
 
 
-def without_early_return() -> Table:
-    """Return a table with which each commit waits for all its participants, also if they have only steps on keys."""
-    return replace(three_replicas(8), level=early_return.LEVEL - 1)
+def without_early_return(monkeypatch: pytest.MonkeyPatch) -> QueueWorld:
+    """Return a world in which each commit waits for all its participants, also if they have only steps on keys."""
+    monkeypatch.setattr("gimmal.client.transactions.commit.are_on_keys", lambda steps: False)
+    return QueueWorld(table=three_replicas(8))
 
 
 def keys_in(world: World, *partitions: int, prefix: str = "k") -> list[str]:

@@ -102,7 +102,6 @@ class Pasts:
         for name, share in (("snapshot", 0.1), ("older snapshot", 0.01), ("backup", 0.02)):
             if rng.random() < share:
                 source = rng.choice(list(self.replicas.values()))
-                source.level = rng.choice([0, snapshot.PACKED_LEVEL])
                 self._transfers.append(
                     _Transfer(name, snapshot.chunks(source.freeze(is_read_once=True), _CHUNK_BYTES), [])
                 )

@@ -64,15 +64,6 @@ def test_an_export_keeps_them(
         assert [one.model_fields_set for one in found] == [{"name"}] * 2
 
 
-def test_a_client_stores_them_only_at_their_level(
-    gimmal_cluster: LocalCluster, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with gimmal_cluster.connect() as db:
-        monkeypatch.setattr(db._queue_cache.deliveries, "feature_level", lambda: 8)
-        db.set(key, Change(name="Ada"))
-        assert db.get(key, type=Change).model_fields_set == {"name", "retries"}
-
-
 def test_a_list_finds_a_model_that_was_stored_without_its_note(gimmal_cluster, key):
     class Wash(BaseModel):
         degrees: int = 40

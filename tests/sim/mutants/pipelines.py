@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import Any, Final
 
-from gimmal.client.queues import produce
 from gimmal.client.transactions import advisory_locks
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.backlogs import Backlogs
@@ -19,7 +18,7 @@ from tests.sim.mutants.queues import LEDGER, consumer_faults
 from tests.unit.client.queues import test_own_options as options, test_tenant_calls as tenants
 from tests.unit.node.transactions import test_advisory_locks as reservations
 from tests.unit.store.queues import test_dedup_ids as ids
-from tests.unit.worker.pool import test_batches as batches, test_merging, test_shared_keys as shared_keys
+from tests.unit.worker.pool import test_merging, test_shared_keys as shared_keys
 
 
 def _latest_pause_wins(original: Callable[..., None]) -> Callable[..., None]:
@@ -98,12 +97,6 @@ PIPELINES: Final = (
         "a shortened command loses the options of its messages",
         (queue_commands.OWN_OPTIONS, "added_to", lambda _: lambda command, value: command),
         options.test_a_leader_that_shortens_a_command_keeps_the_options,
-    ),
-    of_test(
-        "a transaction sends options for each message during an upgrade",
-        (produce, "_with_equal_options", lambda _: lambda some, _options: some),
-        batches.test_the_messages_and_the_increments_of_a_batch_share_steps,
-        level=queue_commands.OWN_OPTIONS.level - 1,
     ),
     of_test(
         "a batch adds up increments and decrements",

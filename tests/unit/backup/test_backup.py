@@ -1,6 +1,5 @@
 """Backups without real sockets: the file, the reading of states, and their loading into other clusters."""
 
-import dataclasses
 import tracemalloc
 from contextlib import suppress
 from dataclasses import replace
@@ -32,7 +31,7 @@ from gimmal.client.calls.commands import Commands
 from gimmal.client.calls.flows import Flow
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.cluster.table import RESTORE_LEVEL, RestoreMark
+from gimmal.cluster.table import RestoreMark
 from gimmal.errors import CommandError, DataLost, FeatureNotEnabled, OutOfDisk, OutOfMemory
 from gimmal.node.data import scans
 from gimmal.store import keys as kv
@@ -46,6 +45,7 @@ from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.store.queues.tenant_commands import LOAD_PAUSES
 from gimmal.store.snapshot import HEAD, RECORD
 from gimmal.types import Command
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.commands import size_of
 from gimmal.wire.messages import Refusal
@@ -364,8 +364,6 @@ def test_a_backup_must_fit_each_limit_of_each_node(field: str, enough: int, erro
 
 def without_meta_group(monkeypatch: pytest.MonkeyPatch, client: FakeClient, statuses: object) -> None:
     """Let a restore run on data planes alone, which it cannot close."""
-    assert client.core.table is not None
-    client.core.table = dataclasses.replace(client.core.table, level=RESTORE_LEVEL)
     monkeypatch.setattr(restore, "statuses_of", statuses)
     monkeypatch.setattr(restore, "mark_in", lambda _: RestoreMark())
     for name in ("close_cluster", "open_cluster", "as_restore"):
@@ -413,15 +411,15 @@ def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
 
 
 @pytest.mark.slow
-def test_a_cluster_that_cannot_keep_clients_out_is_not_restored(
+def test_a_cluster_below_the_level_of_the_backup_is_not_restored(
     source: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_bytes(backup_of(source))
     without_meta_group(monkeypatch, source, lambda *_: {})
     low_level = Mock()
-    low_level.core.table.level = RESTORE_LEVEL - 1
+    low_level.core.table.level = OLDEST_LEVEL - 1
     monkeypatch.setattr(restore, "LowLevelClient", lambda _: low_level)
-    with pytest.raises(FeatureNotEnabled, match="gimmal features --enable 9"):
+    with pytest.raises(FeatureNotEnabled, match=f"gimmal features --enable {OLDEST_LEVEL}"):
         restore.restore_backup(Mock(), tmp_path / "file", 60.0, replace=True)
     assert not low_level.run_flow.called
 

@@ -149,8 +149,8 @@ print(*sys.modules)
     assert "gimmal.cli.keys" in loaded
     heavy = {"zmq", "msgpack", "rich", "asyncio", "pydantic", "gimmal.client", "gimmal.store", "gimmal.testing"}
     assert heavy & loaded == set()
-    with_flags = {"gimmal.node.config", "gimmal.node.setting_parsers"}
-    assert {name for name in loaded if name.startswith("gimmal.node.")} == with_flags
+    with_fixed_arguments = {"gimmal.node.config", "gimmal.node.setting_parsers"}
+    assert {name for name in loaded if name.startswith("gimmal.node.")} == with_fixed_arguments
 
 
 @pytest.mark.parametrize(

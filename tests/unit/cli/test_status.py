@@ -507,7 +507,7 @@ def test_a_starved_node_is_named_without_another_symptom(nodes: Nodes, capsys: p
 
 
 def test_the_next_step_of_an_upgrade_has_its_own_line(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
-    upgraded = replace(CLUSTER, nodes=tuple(replace(one, max_feature_level=9) for one in CLUSTER.nodes))
+    upgraded = replace(CLUSTER, nodes=tuple(replace(one, max_feature_level=OLDEST_LEVEL + 1) for one in CLUSTER.nodes))
     nodes.clusters = dict.fromkeys(nodes.statuses, upgraded)
     main(["status"])
     assert capsys.readouterr().out.splitlines()[-1].startswith("feature level")

@@ -8,14 +8,12 @@ import pytest
 from gimmal import version
 from gimmal.client.core.calls import Call
 from gimmal.cluster.meta.commands import ENABLE_LEVEL
-from gimmal.errors import FeatureNotEnabled
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import COMMIT, commit_command
 from gimmal.wire.commands import (
     CODES,
     COMMANDS,
     KEY,
-    LATER_ARGUMENTS_LEVEL,
     as_step,
     is_entry,
     is_request,
@@ -25,7 +23,7 @@ from gimmal.wire.commands import (
     steps_of,
     with_steps,
 )
-from gimmal.wire.messages import AdminRequest, Refusal, Request
+from gimmal.wire.messages import AdminRequest, Refusal
 from gimmal.wire.permissions import WRITE
 from gimmal.wire.schema import BOOL, NATURAL, Bytes, Extended
 from tests.harness.cluster.fake_network import World, three_nodes
@@ -116,22 +114,24 @@ def start(client, command):
     return client.call(lambda _: Call([(client.world.partition("k"), command)], list))
 
 
-def test_a_node_of_the_earlier_release_gets_no_option_that_would_spoil_the_request(options):
-    world = World(table=table_with_level(LATER_ARGUMENTS_LEVEL - 1))
-    client = world.writer()
-    plain, longer = start(client, PLAIN), start(client, (*PLAIN, 10))
-    world.run(1)
-    assert plain.result() == [1]
-    assert isinstance(longer.error(), FeatureNotEnabled)
-    assert {len(one[-1]) for request in client.sent(Request) for one in request.operations} == {1, len(PLAIN)}
-
-
 def test_a_client_that_has_slept_through_the_upgrade_can_use_an_option(options):
-    world = World(table=table_with_level(LATER_ARGUMENTS_LEVEL - 1))
+    world = World(table=table_with_level(LEVEL - 1))
     client, table = world.writer(), table_with_level(LEVEL)
     for row in table.nodes:
         table = with_node(table, row.name, incarnation=row.incarnation + 10)
     world.become(with_leaders(table, {number: row.leader for number, row in enumerate(table.partitions)}))
     longer = start(client, (*PLAIN, 10))
     world.run(3)
+    assert longer.result() == [10]
+
+
+def test_a_client_waits_for_a_leader_that_learns_of_the_level_after_it(options):
+    world = World(table=table_with_level(LEVEL - 1))
+    world.become(table := with_leaders(world.table, {world.partition("k"): "n2"}))
+    world.become(enabled := replace(table, level=LEVEL, version=table.version + 1), ("n1",))
+    longer = start(world.writer(), (*PLAIN, 10))  # its seed is n1
+    world.run(0.2)
+    assert not longer.is_done
+    world.become(enabled)
+    world.run(2)
     assert longer.result() == [10]

@@ -255,8 +255,8 @@ def test_a_running_node_that_is_registered_again_keeps_its_stored_replicas() -> 
     plane.adopt(planes.table, planes.incarnations["n2"].number + 1, planes.instant())
     write()
     replica = planes.replica("n2", b"k")
-    assert (replica is before, replica.standing, replica.log.last) == (False, RESTORED, 2)
-    assert log.start()[replica.partition].last == 2
+    assert (replica is before, replica.standing, replica.log.last) == (False, RESTORED, before.log.last)
+    assert log.start()[replica.partition].last == before.log.last == 3
 
 
 def test_a_row_with_an_earlier_epoch_is_ignored() -> None:

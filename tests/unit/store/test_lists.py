@@ -23,6 +23,7 @@ from gimmal.store.transactions.commands import ID_BYTES, commit_command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
+from tests.snapshots import unpacked
 from tests.unit.store.list_model import ListModel, list_calls
 from tests.unit.store.test_collections import Direct, from_reader, outcome_of
 
@@ -202,8 +203,9 @@ def test_the_items_that_sessions_keep_count_for_the_size_of_a_chunk(db: Direct) 
 def test_a_snapshot_with_an_impossible_position_is_refused(db: Direct) -> None:
     db.rpush("k", 1)
     db.engine.keys.change_members(b"k", LIST, {b"\xff" * 8: b"\x01"})  # a push behind it would overflow
+    ((_, items),) = snapshot.chunks(db.engine.freeze(), 10_000)
     with pytest.raises(ValueError, match="malformed member"):
-        from_reader(snapshot.chunks(db.engine.freeze(), 200))
+        from_reader([(0, tuple(unpacked(items)))])
 
 
 def test_a_backup_with_a_position_at_the_end_of_the_range_is_refused(db: Direct) -> None:

@@ -11,6 +11,7 @@ from gimmal.store.memory.growth import growth, growth_of_steps
 from gimmal.types import Command
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.commands import COMMANDS
+from tests.snapshots import unpacked
 
 
 def push(key: bytes, count: int = 1, item: bytes = b"item") -> Command:
@@ -66,9 +67,8 @@ def test_the_estimate_of_a_move_covers_a_destination_that_becomes_large(
     assert bool(estimate_bytes) == becomes_large
 
 
-def with_collections(level: int) -> Engine:
+def with_collections() -> Engine:
     engine = Engine(Footprint())
-    engine.level = level
     added_by(engine, push(b"large", SMALL_MEMBERS_MAX + 1))
     added_by(engine, *[put_members_command(b"%d" % number, HASH, (b"field", b"\x01")) for number in range(20)])
     return engine
@@ -84,21 +84,19 @@ def loaded(items: list) -> Engine:
     return Engine.from_reader(Footprint(), reader)
 
 
-@pytest.mark.parametrize(("level", "packed_count"), [(snapshot.PACKED_LEVEL - 1, 0), (snapshot.PACKED_LEVEL, 20)])
-def test_a_snapshot_has_them_packed_once_all_nodes_can_read_that(level: int, packed_count: int) -> None:
-    engine = with_collections(level)
+def test_a_snapshot_has_them_packed_also_if_the_one_before_had_their_members() -> None:
+    engine = with_collections()
     items = items_of(engine)
-    assert [item[0] for item in items].count(snapshot.PACKED) == packed_count
-    copy = loaded(items)
-    assert items_of(copy) == items, "a follower writes to its disk what it has received"
-    assert (copy.digest(), copy.keys.footprint) == (with_collections(0).digest(), engine.keys.footprint)
+    assert [item[0] for item in items].count(snapshot.PACKED) == 20
+    for copy in (loaded(items), loaded(unpacked(items))):
+        assert items_of(copy) == items
+        assert (copy.digest(), copy.keys.footprint) == (engine.digest(), engine.keys.footprint)
 
 
 @pytest.mark.parametrize("name_bytes", [1, 100, 1_000])
 def test_a_snapshot_is_no_larger_than_the_counted_memory(name_bytes: int) -> None:
     """A node reserves disk space for the rewrite of its log by that."""
     engine = Engine(Footprint())
-    engine.level = snapshot.PACKED_LEVEL
     added_by(engine, *[push(bytes([number]) * name_bytes) for number in range(20)])
     assert len(pack_tree(tuple(items_of(engine)))) <= engine.keys.footprint.size_bytes
 
@@ -107,7 +105,7 @@ def test_the_packed_form_stays_readable() -> None:
     """It is in logs and backups."""
     packed = bytes.fromhex("0101000605127d350fc92a649291c4056669656c6491c40101")
     assert list(Collection.unpack(packed, 0).members.items()) == [(b"field", b"\x01")]
-    assert with_collections(0).keys.collections[b"0"].pack() == packed
+    assert with_collections().keys.collections[b"0"].pack() == packed
 
 
 @pytest.mark.parametrize(
@@ -124,7 +122,7 @@ def test_the_packed_form_stays_readable() -> None:
     ids=["twice", "plain record", "cut", "another kind", "no members", "wrong size", "no bytes"],
 )
 def test_a_malformed_packed_one_is_refused(damage) -> None:
-    *items, last = items_of(with_collections(snapshot.PACKED_LEVEL))
+    *items, last = items_of(with_collections())
     assert last[0] == snapshot.PACKED
     with pytest.raises(ValueError, match="malformed"):
         loaded([*items, *damage(last)])

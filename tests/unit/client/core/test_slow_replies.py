@@ -12,7 +12,6 @@ from gimmal.wire.codec import decode, encode
 from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import TO_CLIENTS, Inquiry, Message, Missing, Reply, Request
 from tests.harness.cluster.fake_network import DROP, FakeClient, Outcome, World, only_towards
-from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.harness.cluster.transactions import Steps, keys_in, led_apart, without_early_return
 
@@ -123,8 +122,10 @@ def test_a_write_that_the_leader_still_replicates_is_logged_once(world: World) -
     assert not world.cores[NODE].serving.in_progress.index_by_partition
 
 
-def test_a_commit_that_waits_for_its_participants_and_a_read_behind_its_lock_are_sent_once() -> None:
-    world = QueueWorld(table=without_early_return())
+def test_a_commit_that_waits_for_its_participants_and_a_read_behind_its_lock_are_sent_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = without_early_return(monkeypatch)
     client, keys = world.client(), keys_in(world, *led_apart(world, 2))
 
     def fate(address: str, frame: bytes) -> float:

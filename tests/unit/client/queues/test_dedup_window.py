@@ -7,7 +7,7 @@ import pytest
 
 from gimmal import InvalidArgument, QueueSettingsMismatch
 from gimmal.client.queues import admin
-from gimmal.store.queues.peek import LIST_ALL, READS_ANY_SETTINGS
+from gimmal.store.queues.peek import LIST_ALL
 from gimmal.wire import limits
 from gimmal.wire.commands import level_of
 from tests.harness.cluster.queue_world import Handle, QueueWorld
@@ -44,12 +44,10 @@ def test_other_code_cannot_shorten_the_window() -> None:
     assert listed_window(queue) == limits.TTL_MS_MAX / 1000
 
 
-def test_a_listing_has_the_setting_only_for_a_client_that_can_read_it() -> None:
+def test_a_listing_has_the_setting() -> None:
     queue = QueueWorld().client().queue("q", dedup_window=7)
     queue.declare()
     assert listed_window(queue) == 7
-    queue.client.at.feature_level = lambda: READS_ANY_SETTINGS.level - 1
-    assert listed_window(queue) is None
     for later in ((), (True,)):  # the function of a client with few permissions is no argument
         assert level_of((LIST_ALL, b"", *later, bool)) == level_of((LIST_ALL, b"", *later))
 

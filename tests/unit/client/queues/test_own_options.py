@@ -8,7 +8,7 @@ from gimmal import InvalidArgument
 from gimmal.client.queues import peek
 from gimmal.client.queues.outbox import Outbox, Submitted
 from gimmal.client.queues.produce import encode_message, encode_messages, options_for_each, produce_many
-from gimmal.store.queues.commands import OWN_OPTIONS, PRODUCING
+from gimmal.store.queues.commands import PRODUCING
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld
 
@@ -36,14 +36,6 @@ def test_each_shard_gets_one_command(shards: int) -> None:
     produce(queue, tenant=[*"abcde", None])
     assert len(queue.client.sent_operations(*PRODUCING)) == shards
     assert stored_options(queue) == EXPECTED
-
-
-def test_during_an_upgrade_a_command_ends_where_the_options_change() -> None:
-    queue = QueueWorld().client().queue("q")
-    queue.client.at.feature_level = lambda: OWN_OPTIONS.level - 1
-    ids = produce(queue)
-    assert [OWN_OPTIONS.of(operation[-1]) for _, operation in queue.client.sent_operations(*PRODUCING)] == [()] * 5
-    assert (stored_options(queue), ids) == (EXPECTED, sorted(ids))
 
 
 @pytest.mark.source_only

@@ -1,6 +1,5 @@
 """A tenant is seen, paused and purged, in all shards. The model of queues has the combinations."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -8,10 +7,9 @@ import pytest
 from gimmal import GroupNotFound, InvalidArgument
 from gimmal.client.queues import admin, peek, replay, tenants
 from gimmal.client.queues.produce import encode_messages, options_for_each, produce_many
-from gimmal.store.queues.commands import PURGE, TENANTS_LEVEL
+from gimmal.store.queues.commands import PURGE
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld
-from tests.harness.cluster.replicated_network import three_replicas
 
 pytestmark = pytest.mark.slow
 
@@ -31,17 +29,15 @@ def backlogs(queue: Handle, count: int = 9) -> list[tuple[Any, int]]:
     return [(tenant, one["backlog"]) for tenant, one in call(queue, tenants.largest, DEFAULT, count).items()]
 
 
-@pytest.mark.parametrize("level", [TENANTS_LEVEL, TENANTS_LEVEL - 1])
-def test_each_kind_of_message_has_its_tenant_if_the_client_asks(level: int) -> None:
+def test_each_kind_of_message_has_its_tenant() -> None:
     queue, names = QueueWorld().client().queue("q", retention=60), ["a", None, b"\xff"]
-    queue.client.at.feature_level = lambda: level
     produce(queue, names)
     peeked, read = call(queue, peek.peek, DEFAULT, None, 9, bytes), call(queue, replay.read, None, 9, None, bytes)
     consumed = queue.now(queue.consume(most=9))
     for message in consumed:
         queue.now(queue.nack(message, requeue=False))
     for messages in (peeked, read, consumed, call(queue, admin.dead_letters, DEFAULT, 9, bytes)):
-        assert [message.tenant for message in messages] == (names if level == TENANTS_LEVEL else [None] * 3)
+        assert [message.tenant for message in messages] == names
 
 
 def test_a_listed_tenant_is_counted_in_all_shards() -> None:
@@ -117,17 +113,3 @@ def test_a_pause_without_an_end_lasts_until_its_own_resume() -> None:
     assert len(waiting.result()) == 1
     with pytest.raises(InvalidArgument, match="give a tenant"):
         call(queue, tenants.pause, ..., 1)
-
-
-def test_a_consumer_waits_for_a_leader_that_learns_of_the_level_after_it() -> None:
-    world = QueueWorld(table=replace(three_replicas(), level=TENANTS_LEVEL - 1))
-    produce(world.client().queue("q"), "a")
-    world.become(table := world.with_leaders({world.home(b"{q/0}"): "n2"}))
-    world.become(enabled := replace(table, level=TENANTS_LEVEL, version=table.version + 1), ("n1",))
-    queue = world.client().queue("q")  # its seed is n1
-    consuming = queue.consume()
-    world.run(0.2)
-    assert not consuming.is_done
-    world.become(enabled)
-    world.run(2)
-    assert [message.tenant for message in consuming.result()] == ["a"]

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, RootModel, field_validator, m
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
-from gimmal.client.values.encoding import Encoded, Values
+from gimmal.client.values.encoding import Values
 from gimmal.errors import TypeMismatch
 from tests.unit.client.values.test_unchanged_objects import each_way
 
@@ -156,22 +156,6 @@ def test_a_map_without_a_note_gets_defaults_for_what_it_lacks():
 @pytest.mark.parametrize("note", [7, None, "", "unknown\tretries", ["retries"]])
 def test_a_malformed_note_changes_no_value(note):
     assert read({"retries": 4, "$gimmal:unset": note}, Later) == Later(retries=4)
-
-
-@pytest.mark.parametrize("serializer", [None, json, ZIPPED])
-def test_notes_wait_for_their_feature_level(serializer):
-    level = 8
-    values = Values(serializer).for_cluster(lambda: level)
-    typed = values.typed(CamelAccount)
-    assert values.with_notes().decode(typed.encode(CamelAccount())) == {"name": "", "retries": 3}
-    level = 9
-    assert typed.decode(typed.encode(CamelAccount())).model_fields_set == set()
-
-
-def test_nested_objects_and_those_that_were_encoded_ahead_wait_too():
-    values, fields = PLAIN.for_cluster(lambda: 8), {"name": "", "retries": 3}
-    assert values.encode({"one": Account()}) == PLAIN.encode({"one": fields})
-    assert values.typed(Account).encode(Encoded(PLAIN.encode(Account()))) == PLAIN.encode(fields)
 
 
 class Hidden(BaseModel):

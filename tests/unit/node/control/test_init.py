@@ -152,13 +152,3 @@ def test_the_cluster_of_a_restore_refuses_clients_from_its_first_moment():
     for node in nodes.by_name.values():
         ((_, refusal, _),) = refusals(node)
         assert (refusal, node.status()["state"], node.status()["restoring"]) == (Refusal.RESTORING, "serving", 1)
-
-
-def test_nodes_of_an_earlier_release_get_no_cluster_for_a_restore(monkeypatch):
-    monkeypatch.setattr("gimmal.version.FEATURE_LEVEL", 8)
-    nodes = Nodes("ab")
-    nodes.wait(1)
-    reply = nodes.send("a", init_command(nodes.by_name["a"].status(), is_for_restore=True))
-    assert reply.text == "a: a restore needs feature level 9: upgrade a, b"
-    nodes.wait(1)
-    assert nodes.clusters() == {b""}

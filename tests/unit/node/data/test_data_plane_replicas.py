@@ -9,10 +9,8 @@ from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import FetchMarkedDigests, Refusal, Request
-from tests.harness.cluster.data_planes import CLUSTER, ONE, PARTITIONS, DataPlanes, get, home, incr, set_
+from tests.harness.cluster.data_planes import CLUSTER, NEW, ONE, PARTITIONS, DataPlanes, get, home, incr, set_
 from tests.harness.commands import scan_command
-
-TWO = b"\0" * 7 + b"\2"  # the version that follows the no-op
 
 
 @pytest.fixture
@@ -47,7 +45,7 @@ def test_a_delayed_read_returns_writes_of_the_previous_leader(planes: DataPlanes
     (number,) = planes.send("n2", get(b"k"))
     assert number not in planes.replies
     planes.settle()
-    assert planes.replies[number] == TWO + ONE
+    assert planes.replies[number] == NEW + ONE
 
 
 def test_a_request_with_another_epoch_is_refused_without_delay() -> None:
@@ -101,7 +99,7 @@ def test_a_leader_that_is_elected_again_reports_earlier_writes_as_unknown(planes
     assert [planes.replies[number] for number in written] == [Refusal.UNDECIDED]
     planes.cuts = set()
     planes.run(1.0)  # the leader sends the lost messages again
-    assert planes.call("n1", get(b"k")) == [TWO + b"\x01"], "the write was committed"
+    assert planes.call("n1", get(b"k")) == [NEW + b"\x01"], "the write was committed"
 
 
 def test_a_new_incarnation_reports_earlier_writes_as_unknown(planes: DataPlanes) -> None:
@@ -134,7 +132,7 @@ def test_writes_with_too_few_in_sync_replicas_are_refused_before_they_are_logged
     last = planes.replica("n1", b"k").log.last
     assert planes.call("n1", set_(b"k"), incr(b"k")) == [Refusal.NOT_ENOUGH_REPLICAS] * 2
     assert planes.replica("n1", b"k").log.last == last
-    assert planes.call("n1", get(b"k")) == [TWO + ONE], "committed values can be read"
+    assert planes.call("n1", get(b"k")) == [NEW + ONE], "committed values can be read"
 
 
 def test_a_new_isolated_leader_refuses_all_operations(planes: DataPlanes) -> None:
@@ -234,7 +232,7 @@ def test_any_replica_serves_reads_with_epoch_0(planes: DataPlanes) -> None:
     planes.call("n1", set_(b"k"))
     planes.run(0.1)
     for name in ("n2", "n3"):
-        assert planes.call(name, get(b"k"), (kv.EXISTS, b"k")) == [TWO + ONE, True]
+        assert planes.call(name, get(b"k"), (kv.EXISTS, b"k")) == [NEW + ONE, True]
         assert planes.call(name, get(b"k"), epoch=1) == [Refusal.MOVED]
         assert planes.call(name, incr(b"k")) == [Refusal.MOVED]
 
@@ -351,7 +349,7 @@ def test_the_only_replica_serves_reads_only_with_a_lease() -> None:
     assert planes.call("n1", set_(b"k"), get(b"k"), epoch=1)[0] is True
     planes["n1"].on_lease(planes.now)
     assert planes.call("n1", set_(b"k"), get(b"k"), epoch=1) == [Refusal.NOT_ENOUGH_REPLICAS] * 2
-    assert planes.call("n1", get(b"k")) == [TWO + ONE], "a read from any replica"
+    assert planes.call("n1", get(b"k")) == [NEW + ONE], "a read from any replica"
     planes["n1"].on_lease(planes.now + 1)
     assert planes.call("n1", set_(b"k"), epoch=1) == [True]
 

@@ -1,14 +1,9 @@
 """What a leader logs for an ephemeral key, and when it expires one that has returned to an earlier holder."""
 
-from unittest.mock import patch
-
 import pytest
 
-from gimmal import version
-from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.store import keys as kv
 from gimmal.store.ephemeral import DELETE_EPHEMERAL, RENEW_EPHEMERAL, SET_EPHEMERAL
-from gimmal.wire.messages import Refusal
 from tests.harness.cluster.stored_node import StoredNode
 
 pytestmark = pytest.mark.slow
@@ -23,16 +18,8 @@ def stays(node):
     return node.ask((kv.TTL, b"k")) > 0
 
 
-def test_a_key_stays_ephemeral_only_from_level_9_on_which_a_local_store_enables_for_it():
-    with patch.object(version, "FEATURE_LEVEL", 8):
-        node = StoredNode()
-    node.stop()
-    node.start()
-    assert node.ask(entering(b"a"))
-    assert not stays(node)
-    node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)
-    assert node.ask(entering(b"a")) is Refusal.OVERLOADED
-    node.wait(0.1)
+def test_a_key_stays_ephemeral_through_a_set_also_after_a_restart():
+    node = StoredNode()
     assert node.ask(entering(b"a"))
     node.stop()
     node.start()

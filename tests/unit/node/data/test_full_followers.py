@@ -1,6 +1,5 @@
 """What a full follower tells its leader may be lost, late or doubled."""
 
-from dataclasses import replace
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -112,24 +111,6 @@ def test_a_lost_share_is_repeated_and_its_copies_evict_nothing_more() -> None:
         cluster.run(0.1)
         assert 0.9 * LIMIT_BYTES < cluster.cache_bytes() <= LIMIT_BYTES
     assert b"kept" in cluster.replica("n3", b"kept").engine.keys.records
-
-
-def test_a_follower_of_an_earlier_release_gets_room_although_it_counts_more() -> None:
-    cluster = Cluster()
-    nodes = [row._replace(max_level=8) if row.name == "n3" else row for row in cluster.table.nodes]
-    cluster.table = replace(cluster.table, nodes=tuple(nodes))
-    cluster.change()
-    cluster.adopt()
-    cluster.withholds = CacheShare
-    cluster.write(*PAGES)
-    for _ in range(15):
-        # Its share is above what the leader counts, as if the follower counted three times as much.
-        cluster.withheld = [(name, replace(one, bytes_max=3 * one.bytes_max)) for name, one in cluster.withheld[-1:]]
-        if cluster.withheld:
-            cluster.release_twice()
-        cluster.withholds, cluster.withheld = CacheShare, []
-        cluster.run(0.25)
-    assert 0.8 * LIMIT_BYTES < cluster.cache_bytes() <= LIMIT_BYTES
 
 
 def postpone_periodic_wake_up(planes: DataPlanes, name: str) -> None:

@@ -1,12 +1,13 @@
 """A leader brings its partitions to the rule of feature level 8 for `default`, and warns if nobody reads that group."""
 
-from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from gimmal.admin.unread_groups import unread_groups
 from gimmal.client.deliveries import QueueSummary
-from gimmal.store.queues.commands import ACK, CONSUME, CREATE_GROUP, DELETE_GROUP, DELETE_QUEUE
+from gimmal.node.leader.leadership import Leadership
+from gimmal.store.queues.commands import ACK, CONSUME, CREATE_GROUP, DELETE_GROUP, DELETE_QUEUE, produce_command
 from gimmal.store.queues.default_group import DECLARE_GROUPS
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.unread import UNREAD_AFTER_S, unread_default_text
@@ -15,38 +16,24 @@ from tests.harness.cluster.replicated_queue import ANNA, SHARD, ReplicatedQueue
 from tests.unit.store.queues.queue_partition import QueuePartition
 
 
-def set_level(queue, level):
-    planes = queue.planes
-    planes.table = replace(planes.table, version=planes.table.version + 1, level=level)
-    planes.adopt()
-    planes.settle()
-
-
-def at_level_7(**settings):
+def stored_by_level_7(*commands, **settings):
+    """Return a queue whose log has these commands without KEEP_DEFAULT_GROUPS, and whose leader has just started."""
     queue = ReplicatedQueue(**settings)
-    set_level(queue, 7)
+    replica = queue.planes.replica("n1", SHARD)
+    manager = queue.planes.planes["n1"].serving.replica_manager
+    with patch.object(Leadership, "propose_once"):
+        for code, *arguments in commands:
+            manager.propose(replica, None, (0, 0, 0), (code, SHARD, *arguments), queue.planes.instant().unix_ms)
+        queue.planes.run(0.1)
+    assert not replica.engine.queues.keeps_default_groups
+    queue.fail_over()
     return queue
 
 
-def test_level_7_keeps_its_rules():
-    queue = at_level_7()
-    assert queue.call(DECLARE_GROUPS, (b"audit",), True) is Refusal.NOT_ENABLED
-    queue.call(CREATE_GROUP, b"audit")
-    queue.produce(b"m")
-    assert queue.stats()["pending"] == 0
-    queue.call(DELETE_GROUP, b"audit")
-    queue.call(DELETE_GROUP, b"default")
-    assert len(queue.produce(b"dropped")) == 1
-
-
-@pytest.mark.parametrize("fails_over", [False, True])
-def test_a_dormant_default_keeps_its_messages_and_does_not_fill_at_level_8(fails_over):
-    queue = at_level_7()
-    queue.produce(b"early")
-    queue.call(CREATE_GROUP, b"audit")
-    set_level(queue, 8)
-    if fails_over:
-        queue.fail_over()
+@pytest.mark.source_only
+def test_a_dormant_default_keeps_its_messages_and_does_not_fill():
+    produce, _, *arguments = produce_command(SHARD, ((b"early", b"", b""),))
+    queue = stored_by_level_7((produce, *arguments), (CREATE_GROUP, b"audit"))
     queue.call(CREATE_GROUP, b"billing")
     queue.produce(b"late")
     assert queue.got(queue.consume(most=9)) == [b"early"]
@@ -54,32 +41,29 @@ def test_a_dormant_default_keeps_its_messages_and_does_not_fill_at_level_8(fails
     assert queue.stats()["pending"] == 1
 
 
+@pytest.mark.source_only
 @pytest.mark.parametrize("settings", [{}, {"retention_ms": 60_000}])
 def test_a_default_that_receives_at_the_upgrade_continues(settings):
-    queue = at_level_7(**settings)
-    if settings:
-        queue.call(CREATE_GROUP, b"billing")
-    set_level(queue, 8)
+    queue = stored_by_level_7(*[(CREATE_GROUP, b"billing")] * bool(settings), **settings)
     queue.call(CREATE_GROUP, b"audit")
     queue.produce(b"m")
     assert queue.stats()["pending"] == 1
 
 
+@pytest.mark.source_only
 def test_a_queue_that_has_lost_its_groups_before_the_upgrade_refuses_messages():
-    queue = at_level_7()
-    queue.call(DELETE_GROUP, b"default")
-    set_level(queue, 8)
-    assert queue.produce(b"m") is Refusal.NO_GROUP
+    assert stored_by_level_7((DELETE_GROUP, b"default")).produce(b"m") is Refusal.NO_GROUP
 
 
-@pytest.mark.parametrize(("level", "pending"), [(7, 0), (8, 1)])
-def test_a_restore_keeps_whether_default_receives(level, pending):
-    source = ReplicatedQueue()
-    set_level(source, level)
+@pytest.mark.source_only
+@pytest.mark.parametrize(("is_old", "pending"), [(True, 0), (False, 1)])
+def test_a_restore_keeps_whether_default_receives(is_old, pending):
+    source = stored_by_level_7((CREATE_GROUP, b"audit")) if is_old else ReplicatedQueue()
     source.call(CREATE_GROUP, b"audit")
-    shard = source.planes.replica("n1", SHARD).engine.queues.shards[SHARD]
+    shard = source.planes.replica("n2", SHARD).engine.queues.shards[SHARD]
     target = ReplicatedQueue()
-    target.produce(b"so that the numbers of the backup are in its past")
+    for _ in range(5):
+        target.produce(b"so that the numbers of the backup are in its past")
     target.planes.call("n1", (DELETE_QUEUE, SHARD))
     target.planes.call("n1", queue_command(SHARD, shard), *content_commands(SHARD, shard))
     target.produce(b"m")

@@ -245,26 +245,31 @@ def test_a_single_node_with_a_damaged_log_waits_for_an_operator(seed: int) -> No
         assert node.ask(incr()) == 6
 
 
+def lasts(log):
+    return {partition: replica.last for partition, replica in log.replicas.items()}
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_a_damaged_log_has_the_beginning_of_the_damaged_partition_and_all_others(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = StoredNode(seed)
+    at_start = {partition: replica.log.last for partition, replica in node.core.data.serving.served.items()}
     for _ in range(10):
         for key in (b"a", b"b", b"c"):
             node.ask(incr(key))
     node.kill()
     read = read_log(node.segments, node.core.control.cluster)
     assert not caplog.text
-    complete = {partition: replica.last for partition, replica in read.replicas.items()}
-    while not read.is_damaged:  # the bit may be in a header or in the last write
+    complete = lasts(read)
+    # The bit may be in a header, in the last write, or in the first ones, which all partitions share.
+    while not read.is_damaged or any(lasts(read).get(one, 0) < last for one, last in at_start.items()):
         node.rng.random()  # the copy continues its numbers
         segments = deepcopy(node.segments)
         segments.flip_bit()
         read = read_log(segments, node.core.control.cluster)
     assert "is missing at offset" in caplog.text
-    left = {partition: replica.last for partition, replica in read.replicas.items()}
-    assert sum(left.get(partition, 0) < last for partition, last in complete.items()) == 1
+    assert sum(lasts(read).get(partition, 0) < last for partition, last in complete.items()) == 1
     restore_log(segments, node.core.control.cluster).close()
     assert read_log(segments, node.core.control.cluster).is_damaged  # the journal may not say it yet
     read = restore_log(segments, node.core.control.cluster)

@@ -68,8 +68,8 @@ def test_a_commit_returns_each_result_and_skips_refused_writes(world: QueueWorld
     assert (text, world.value(high), is_settled(world)) == ("text", 2, True)
 
 
-def test_the_next_leader_of_the_coordinator_returns_the_same_results() -> None:
-    world = QueueWorld(table=without_early_return())
+def test_the_next_leader_of_the_coordinator_returns_the_same_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = without_early_return(monkeypatch)
     client = world.client()
     low, high = led_apart(world, 2)
     keys = keys_in(world, low, high)

@@ -111,8 +111,8 @@ def test_a_produce_after_a_commit_follows_its_message(world: QueueWorld, client:
     assert payloads(queue.now(queue.consume(most=2))) == ["first", "second"]
 
 
-def test_a_commit_that_is_not_in_place_in_time_may_have_been_applied() -> None:
-    world = QueueWorld(table=without_early_return())
+def test_a_commit_that_is_not_in_place_in_time_may_have_been_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = without_early_return(monkeypatch)
     client = world.client()
     low, high = led_apart(world, 2)
     keys = keys_in(world, low, high)
@@ -123,9 +123,9 @@ def test_a_commit_that_is_not_in_place_in_time_may_have_been_applied() -> None:
     assert (raised.value.maybe_applied, [world.value(key) for key in keys], is_settled(world)) == (True, [1, 1], True)
 
 
-def test_a_commit_that_waits_for_a_participant_only_delays_later_writes() -> None:
+def test_a_commit_that_waits_for_a_participant_only_delays_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The coordinator keeps the replies of all writes that follow the COMMIT in its session."""
-    world = QueueWorld(table=without_early_return())
+    world = without_early_return(monkeypatch)
     client = world.client()
     low, high = led_apart(world, 2)
     (counter,) = keys_in(world, high, prefix="counter")
@@ -158,9 +158,9 @@ def test_a_commit_with_the_number_of_another_write_ends_no_node(world: QueueWorl
     assert (world.value(key), is_settled(world)) == (1, True)
 
 
-def test_a_refusal_that_is_handled_twice_aborts_no_commit() -> None:
+def test_a_refusal_that_is_handled_twice_aborts_no_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """After an interrupt, a client handles the same frame again. That is no answer to both copies."""
-    world = QueueWorld(table=without_early_return())
+    world = without_early_return(monkeypatch)
     client = world.client()
     low, high = led_apart(world, 2)
     keys = keys_in(world, low, high)

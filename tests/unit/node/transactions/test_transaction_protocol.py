@@ -278,8 +278,8 @@ def test_a_new_leader_continues_a_transaction(
     assert is_settled(world)
 
 
-def test_a_participant_has_finished_only_when_its_finish_has_committed() -> None:
-    world = QueueWorld(table=without_early_return())
+def test_a_participant_has_finished_only_when_its_finish_has_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = without_early_return(monkeypatch)
     client = world.client()
     keys = keys_in(world, 0, 7)
     world.fate = delaying(COMMIT, 0.1)
@@ -306,8 +306,8 @@ def test_a_commit_that_is_logged_in_time_and_commits_late_is_not_aborted(
     assert (running.result(), values(world, *keys)) == (None, [1, 1])
 
 
-def test_a_commit_and_reads_wait_for_a_slow_participant() -> None:
-    world = QueueWorld(table=without_early_return())
+def test_a_commit_and_reads_wait_for_a_slow_participant(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = without_early_return(monkeypatch)
     client = world.client()
     low, high = keys_in(world, 0, 7)
     world.fate = delaying(COMMIT, 0.1)

@@ -10,7 +10,7 @@ from gimmal.store.queues.reads import DESCRIBE
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.tenant_commands import PAUSE_TENANT
 from gimmal.store.transactions.checkpoints import CHECKPOINT
-from gimmal.wire.commands import is_request, level_of
+from gimmal.wire.commands import is_request
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import LATER, given_of
 from tests.snapshots import engine_of
@@ -155,5 +155,5 @@ def test_a_client_of_the_earlier_release_sees_no_later_setting_and_its_worker_wi
 def test_the_limit_needs_one_shard_and_each_message_one_tenant():
     assert refusal_of(limit(QueuePartition(*given_of(shards=2)), 1)) is Refusal.INVALID
     good, bad = (queue_commands.produce_command(QUEUE, ((b"m", b"", b""),), tenants=(b"a",) * n) for n in (1, 2))
-    assert (is_request(good), is_request(bad), level_of(good)[0]) == (True, False, 8)
+    assert (is_request(good), is_request(bad)) == (True, False)
     assert not is_request((queue_commands.UPDATE, QUEUE, given_of(max_in_flight_per_tenant=1)))

@@ -10,7 +10,7 @@ import pytest
 import gimmal
 from gimmal.client.transactions.advisory_locks import random_id
 from gimmal.store.keys import INCR
-from gimmal.store.queues.commands import OWN_OPTIONS, PRODUCE_FOR_TENANTS
+from gimmal.store.queues.commands import PRODUCE_FOR_TENANTS
 from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
@@ -82,19 +82,17 @@ def test_one_commit_has_the_writes_and_acks_of_all_in_their_order() -> None:
     assert len(scene.client.sent_commands(COMMIT)) == 1
 
 
-@pytest.mark.parametrize("level", [OWN_OPTIONS.level - 1, OWN_OPTIONS.level])
-def test_the_messages_and_the_increments_of_a_batch_share_steps(level: int) -> None:
+def test_the_messages_and_the_increments_of_a_batch_share_steps() -> None:
     def produce(number: int, tx: Any) -> None:
         tx.produce("next", number, dedup_id=str(min(number, 4)), priority=number // 3, tenant="ab"[number % 2])
 
     scene = Scene(6, partitions=1)
-    scene.client.at.feature_level = lambda: level
     for message in scene.messages:
         scene.handle(message, partial(produce, message.payload))
     assert scene.commit() == {}
     (commit,) = scene.client.sent_commands(COMMIT)
     codes = [code for code, *_ in steps_of(commit)]
-    assert (codes.count(INCR), codes.count(PRODUCE_FOR_TENANTS)) == (1, 1 if level == OWN_OPTIONS.level else 2)
+    assert (codes.count(INCR), codes.count(PRODUCE_FOR_TENANTS)) == (1, 1)
     queue = scene.client.queue("next")
     assert [message.payload for message in queue.now(queue.consume(most=9))] == [3, 4, 0, 1, 2]
     assert scene.get("paid") == 6
