@@ -48,7 +48,8 @@ class JobOptions(QueueSettings, total=False):
         concurrency: the maximum number of these jobs that one process runs at a time, by default `--concurrency`.
             Plain jobs of all kinds together never exceed `--concurrency`.
         on_dead: a job that is enqueued each time that this one becomes a dead letter, also by a crash or the time
-            limit. It gets the arguments for which it has parameters, and the headers "dead-job" and "dead-error".
+            limit. It gets the arguments for which it has parameters, the headers "dead-job" and "dead-error", and the
+            dead job's tenant, unless `using` gives it another one or None.
         result_ttl: store the returned value for this many seconds, for `Job.result`.
         unique: while a job with the same arguments waits for its first attempt, `enqueue` adds none, and returns the
             id of that one, which keeps its options and headers. Jobs with the same arguments run one after the other.

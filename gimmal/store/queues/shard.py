@@ -430,12 +430,12 @@ class Shard:
             group.hasten(new, due_ms, old.priority)
         return True
 
-    def add_death_notice(self, dead: Message, failure: Failure) -> None:
+    def add_death_notice(self, dead: Message, failure: Failure, tenant: bytes) -> None:
         """Produce `[number, error, payload]` for a dead letter of another shard, without a payload that is too long."""
         notice = pack_tree((dead.number, failure.text, dead.payload))
         if len(notice) > limits.VALUE_BYTES_MAX:
             notice = pack_tree((dead.number, failure.text, b""))
-        self.produce([(notice, b"", b"")], DeliveryOptions(), failure.at_ms)
+        self.produce([(notice, b"", b"")], DeliveryOptions(), failure.at_ms, (tenant,) if tenant else ())
 
     def checkpoint(self, number: int, payload: bytes) -> bool:
         """Replace the payload of a message in flight. Return whether that has changed it."""

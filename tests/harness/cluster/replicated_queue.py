@@ -13,6 +13,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.queues.reads import QUEUE_STATS
+from gimmal.version import FEATURE_LEVEL
 from gimmal.wire.messages import KeepAlive
 from gimmal.wire.queue_settings import LATER
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes, home
@@ -25,8 +26,10 @@ NOTHING: Any = "nothing"
 class ReplicatedQueue:
     """A queue with one shard. The first node leads it initially."""
 
-    def __init__(self, *names: str, max_memory_bytes: int | None = None, **settings: int) -> None:
-        self.planes = DataPlanes(*names, memory=MemoryLimits(None, max_memory_bytes))
+    def __init__(
+        self, *names: str, max_memory_bytes: int | None = None, level: int = FEATURE_LEVEL, **settings: int
+    ) -> None:
+        self.planes = DataPlanes(*names, memory=MemoryLimits(None, max_memory_bytes), level=level)
         self.leader = self.planes.planes.keys().__iter__().__next__()
         self.requests = 0
         self.clients: dict[int, bytes] = {}  # by number of the consume request

@@ -47,6 +47,28 @@ def test_on_dead_follows_a_crash(gimmal_store: str, tmp_path: Path) -> None:
     assert db.lrange("exports.dead", 0, -1) == [job_id]
 
 
+@pytest.mark.parametrize(
+    ("tenant", "options", "wanted"),
+    [
+        ("acme", {}, "acme"),
+        (b"\xff", {}, b"\xff"),
+        (None, {}, None),
+        ("acme", {"tenant": "operators"}, "operators"),
+        ("acme", {"tenant": None}, None),
+    ],
+)
+def test_on_dead_has_the_tenant_of_the_dead_job_unless_it_has_its_own(gimmal_store, tenant, options, wanted) -> None:
+    app, seen = gimmal.App("hooks"), []
+    suspend = app.job(lambda: seen.append(app.message.tenant), name="suspend")
+    deliver = app.job(lambda: 1 / 0, name="deliver", on_dead=suspend.using(**options))
+    deliver.using(tenant=tenant).enqueue()
+    with pytest.raises(ZeroDivisionError):
+        app.drain()
+    deliver.queue.pause(tenant="acme")
+    app.drain()
+    assert seen == [wanted]
+
+
 def test_a_worker_without_on_dead_keeps_the_notices_and_names_the_command_that_deletes_them(
     gimmal_store: str, caplog: pytest.LogCaptureFixture
 ) -> None:

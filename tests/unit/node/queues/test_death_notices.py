@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues.commands import ACK, DECLARE, NACK, REVOKE
+from gimmal.store.queues.commands import ACK, DECLARE, NACK, PRODUCE_FOR_TENANTS, PURGE, REVOKE
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.peek import RETRY
 from gimmal.store.queues.shard_keys import notices_key
+from gimmal.store.queues.tenant_commands import LIST_TENANTS, PAUSE_TENANT
 from gimmal.wire import limits
 from gimmal.wire.codec import unpack_tree
 from gimmal.wire.messages import Refusal
@@ -61,6 +62,19 @@ def test_each_death_has_a_notice_and_no_other_failure() -> None:
         queue.call(RETRY, GROUP, number)
     queue.fail_over()
     assert notices_of(queue, ask(queue)) == [(number, b"first", b"video"), (number, b"second", b"video")]
+
+
+@pytest.mark.parametrize(("level", "tenants"), [(9, []), (10, [b"acme"])])
+def test_a_notice_has_the_tenant_of_its_job_whatever_happens_to_that_tenant(level: int, tenants: list[bytes]) -> None:
+    queue = with_notices(max_attempts=1, level=level)
+    (number,) = queue.call(PRODUCE_FOR_TENANTS, (0, 0, 0, (b"acme",)), ((b"video", b"", b""),))
+    fail(queue, b"no")
+    assert queue.call(PAUSE_TENANT, b"acme", 60_000) is None
+    assert queue.call(PURGE, GROUP, b"acme") == (0, 0)
+    queue.fail_over()
+    (listed,) = queue.planes.call(queue.leader, (LIST_TENANTS, NOTICES, GROUP, 9, ()))
+    assert [tenant for tenant, _, _ in listed] == tenants
+    assert notices_of(queue, ask(queue)) == [(number, b"no", b"video")], "workers of 0.10.0 expect this form"
 
 
 def test_a_queue_gets_no_notices_by_its_name_alone() -> None:
