@@ -52,6 +52,7 @@ class SlowNetwork:
         self.core, self.deliveries = self.client.core, self.client.at
         self.partitions = len(self.world.table.partitions)
         self.step_s = 0.0
+        self.renewal_thread = self
 
     def run(self, call: Call[Any], timeout: float) -> Any:
         ends_at = self.world.now + timeout
@@ -67,6 +68,9 @@ class SlowNetwork:
 
     def is_in_a_call(self) -> bool:
         return False
+
+    def claimed(self) -> list[Any]:
+        return []
 
     def close(self, why: str) -> None: ...
 
