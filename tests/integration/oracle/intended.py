@@ -36,6 +36,13 @@ CHANGES = [
         new=r"^raises InvalidArgument \| .*",
         only_if=lambda one: one.client == "new",
     ),
+    Change(
+        "the job of `on_dead` has the tenant of the dead one",
+        call=r"app\.drain",
+        old=r"tenant=None(?=, headers=\{[^}]*'dead-job')",
+        new=r"tenant=(None|'[xy]')(?=, headers=\{[^}]*'dead-job')",
+        only_if=lambda one: one.client == "new" and one.setup.level >= 10,
+    ),
 ]
 
 
