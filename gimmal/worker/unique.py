@@ -19,7 +19,6 @@ import pickle
 import struct
 from collections import deque
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 from gimmal.client.deliveries import Message, MessageInfo, id_suffix, without_suffix
@@ -46,21 +45,24 @@ def without_defaults(arguments: dict[str, Any], signature: inspect.Signature) ->
     return {name: one for name, one in arguments.items() if not is_default(one, signature.parameters[name].default)}
 
 
-def digest_of(value: Any, *, ignores_order: bool = False) -> str:
-    """Return a text that identifies arguments, whatever the order of their sets; on request also that of dicts."""
-    digest = partial(digest_of, ignores_order=ignores_order)
+def digest_of(value: Any) -> str:
+    """Return a text that identifies arguments, whatever the order of their sets."""
     if isinstance(value, dict):
-        content: Any = (sorted if ignores_order else list)(map(digest, value.items()))
+        content: Any = list(map(digest_of, value.items()))
     elif isinstance(value, set | frozenset):
-        content = sorted(map(digest, value))
+        content = sorted(map(digest_of, value))
     elif isinstance(value, list | tuple | deque):
-        content = list(map(digest, value))
+        content = list(map(digest_of, value))
     elif is_object(value):
-        content = digest(value.__getstate__())
+        content = digest_of(value.__getstate__())
     else:
         content = value
+    return _digest(type(value), content)
+
+
+def _digest(kind: type, content: Any) -> str:
     # Nothing is unpickled. `repr` would not do, because it may hide a difference, as that of a secret does.
-    return hashlib.blake2b(pickle.dumps((type(value).__name__, content), protocol=5), digest_size=16).hexdigest()
+    return hashlib.blake2b(pickle.dumps((kind.__name__, content), protocol=5), digest_size=16).hexdigest()
 
 
 def produce_unique(db: Client, queue: Queue, arguments: dict[str, Any], request: dict[str, Any]) -> str:
@@ -68,8 +70,9 @@ def produce_unique(db: Client, queue: Queue, arguments: dict[str, Any], request:
     digest = digest_of(arguments)
     key, own, timeout = f"{queue.name}:unique:{digest}", None, request.get("timeout")
     delay_ms, _, priority = delivery_options_of(request.get("delay", 0), None, request.get("priority", 0))
-    # So the next job with equal arguments does not run beside the one that has started.
-    request = {"group_key": digest_of(arguments, ignores_order=True), **request}
+    # So the next such job does not run beside the one that has started. Jobs that cannot join must not share the group
+    # key: one for now would wait behind one for tomorrow. It is stored, so the parameters keep their sorted order.
+    request = {"group_key": _digest(dict, sorted(map(digest_of, arguments.items()))), **request}
     while True:
         (dedup_id, job_id), version = db.get_versioned(key, timeout=timeout) or ((b"", ""), 0)
         if dedup_id and not job_id:

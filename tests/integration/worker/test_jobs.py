@@ -391,6 +391,26 @@ def test_a_request_that_joins_a_unique_job_gives_it_the_earlier_time_and_the_hig
     assert waiting.due_at - waiting.created_at < 3_600
 
 
+def test_a_unique_job_does_not_wait_for_one_with_another_order_of_a_dict(app: gimmal.App) -> None:
+    export = app.job(lambda filters: None, name="export", unique=True)
+    export.using(delay=86_400).enqueue({"region": "eu", "status": "open"})
+    now = export.enqueue({"status": "open", "region": "eu"})
+    assert (app.drain(), export.status(now).state) == (1, "completed")
+
+
+def test_a_unique_job_has_the_group_key_of_earlier_releases(app: gimmal.App, monkeypatch) -> None:
+    """So it does not run beside an equal one that they have enqueued."""
+    export = app.job(lambda region, years, deep: None, name="export", unique=True)
+    group_keys, produce = [], gimmal.Queue.produce
+    monkeypatch.setattr(
+        gimmal.Queue,
+        "produce",
+        lambda queue, **request: group_keys.append(request["group_key"]) or produce(queue, **request),
+    )
+    export.enqueue("eu", [2030, 2031], deep=True)
+    assert group_keys == ["5afa266164e6e2d1bba68040cd77fb1f"]
+
+
 def test_a_unique_job_that_another_request_produces_is_as_early_as_its_own(app: gimmal.App, monkeypatch) -> None:
     def produce_later(queue, **request):
         monkeypatch.undo()

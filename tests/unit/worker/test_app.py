@@ -201,4 +201,3 @@ def test_only_equal_arguments_make_the_same_unique_job() -> None:
     assert len(set(map(digest_of, different))) == len(different)
     one, reordered = {"a": {0, 8}, "b": Login("a")}, {"b": Login("a"), "a": {8, 0}}
     assert digest_of(one) == digest_of({"a": {8, 0}, "b": Login("a")}) != digest_of(reordered)
-    assert digest_of(one, ignores_order=True) == digest_of(reordered, ignores_order=True)
