@@ -101,6 +101,32 @@ def price(item: str) -> int:
 async def stock(item: str) -> int:
     return 3
 
+class Shop:
+    @app.cached(ttl=60, key=lambda shop, item: item)
+    def price(self, item: str) -> int:
+        return 3
+
+    @gimmal.cached(ttl=60, key=lambda shop, item: item)
+    async def stock(self, item: str) -> int:
+        return 3
+
+    @classmethod
+    @app.cached(ttl=60, key=lambda kind, item: item)
+    def tax(cls, item: str) -> int:
+        return 3
+
+    @staticmethod
+    @app.cached(ttl=60)
+    def weight(item: str) -> int:
+        return 3
+
+async def methods(shop: Shop) -> None:
+    assert_type(shop.price("tea"), int)
+    assert_type(Shop.price(shop, item="tea"), int)
+    assert_type(await shop.stock("tea"), int)
+    assert_type(Shop.tax("tea") + shop.tax("tea") + Shop.weight("tea") + shop.weight("tea"), int)
+    assert_type(shop.price.invalidate(shop, "tea"), bool)
+
 async def jobs(tx: gimmal.Transaction, email: Email) -> None:
     assert_type(deliver(email), int)
     assert_type(deliver.result(deliver.using(delay=60).enqueue(email, delay=1)), int)

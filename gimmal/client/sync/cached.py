@@ -38,6 +38,9 @@ class CachedFunction(Protocol[P, T_co]):
     def __call__(self, *arguments: P.args, **options: P.kwargs) -> T_co:
         """Return the stored result, or compute and store it."""
 
+    def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]":
+        """In a class, it takes any arguments: its type cannot tell a method from a static one."""
+
     def invalidate(self, *arguments: P.args, **options: P.kwargs) -> bool:
         """Delete the cached result for these arguments. Return whether there was one, or one was being computed.
 
