@@ -10,6 +10,8 @@ from io import BytesIO
 from typing import Any, Final
 from zlib import crc32
 
+from gimmal.wire.notes import Pattern
+
 NO_COUNTS: Final[list[int]] = []  # of each leaf; never written to
 _NOTHING: Final[list[Any]] = []  # never written to
 
@@ -17,6 +19,7 @@ JOINED_BYTES_MAX = 254
 """A page keeps longer keys and values as objects, because each write to it copies the joined ones."""
 
 _HASHED_BYTES: Final = 512  # at each end of a value, so that a filter of large ones takes no longer to build
+_SCANNED_BYTES_MAX: Final = 1_024  # longer values are quicker to compare with a pattern one by one than to scan
 _SPREAD: Final = 663_608_943  # 2**30 / golden ratio
 _APART: Final = 255
 _NUMBER_BYTES: Final = 8
@@ -112,6 +115,9 @@ class Block:
 
     def indexes_of(self, value: bytes) -> list[int]:
         return _indexes_in(self.items, value)
+
+    def indexes_matching(self, pattern: Pattern) -> list[int]:
+        return [index for index, one in enumerate(self.values_between(0, self.width())) if pattern.matches(one)]
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         keys, values = self.keys, self.items
@@ -282,6 +288,12 @@ class Page(Block):
                 found.append(index)
             index = marks.find(mark, index + 1)
         return found
+
+    def indexes_matching(self, pattern: Pattern) -> list[int]:
+        apart = self.values.apart
+        is_long = sum(map(len, apart)) > _SCANNED_BYTES_MAX * len(apart)
+        may_match = is_long or pattern.may_be_in(b"".join([self.values.data, *apart]) if apart else self.values.data)
+        return super().indexes_matching(pattern) if may_match else _NOTHING
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         index, marks, mark = self.rank(key), self.marks, _BYTES[_hash_of(value) & 255]

@@ -12,12 +12,14 @@ from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.follow import Follower, LogEntry
 from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
+from gimmal.client.collections.searches import Search
 from gimmal.client.collections.shared_waits import AsyncSharedWaits
 from gimmal.client.pops import list_pops
 from gimmal.client.pops.score_pops import zpop
 from gimmal.client.values.typed import ANY, Default, TypeForm, Value
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire.codec import unpack_value
 
 T = TypeVar("T")
@@ -35,7 +37,9 @@ class AsyncCollections(AsyncKeys):
 
     Hash values and list items can be anything that `set` accepts, and the calls that return them take a `type`, as
     `get` does. Two list items are equal if they are stored as the same bytes. So 1 is not equal to 1.0, and the order
-    of a dict matters. So does which fields of a model are set. An item that you have read is equal to the stored one.
+    of a dict matters. Which fields of a model are set does not. An item that you have read is equal to the stored one.
+    Below feature level 10, or with more than 10,000 entries, a search for a dict or model prefers items with the same
+    fields set. If it finds too few, the client reads the list, and the call is not atomic.
 
     A write is atomic, and can name 1 to 1,000 members. Its `ttl` is in seconds: the whole key then expires, but not
     before that time is over. Only the `ttl` of an increment never extends a time to live that the key already has.
@@ -675,6 +679,13 @@ class AsyncCollections(AsyncKeys):
         """Return the item at an index, or `default` if there is none."""
         return await self._run(lists.lindex(self._commands, self._values.typed(type), key, index, default), timeout)
 
+    def _feature_level(self, timeout: Duration | None) -> int:
+        table = self._current_core(timeout).table
+        return OLDEST_LEVEL if table is None else table.level
+
+    def _search(self, key: Key, item: Any, timeout: Duration | None) -> Search:
+        return Search(self._commands, self._values, key, item, partial(self._feature_level, timeout))
+
     async def lpos(
         self,
         key: Key,
@@ -695,7 +706,7 @@ class AsyncCollections(AsyncKeys):
             maxlen: the maximum number of items to search, or 0 for all.
             timeout: how long to wait for the replies, in seconds.
         """
-        flow = lists.lpos(self._commands, self._values, key, item, rank=rank, count=count, maxlen=maxlen)
+        flow = self._search(key, item, timeout).lpos(rank=rank, count=count, maxlen=maxlen)
         return await self._run_pages(flow, timeout)
 
     async def lset(self, key: Key, index: int, item: Any, *, timeout: Duration | None = None) -> bool:
@@ -716,8 +727,8 @@ class AsyncCollections(AsyncKeys):
             TooLarge: there is no position left at this place. This takes millions of insertions in a row, each between
                 the two previous ones.
         """
-        command = lists.linsert(self._values, key, where, pivot, item)
-        return await self._run_pages(lists.insert_beside_any_form(self._commands, self._values, command), timeout)
+        search = self._search(key, pivot, timeout)
+        return await self._run_pages(search.insert(search.insertion(where, item)), timeout)
 
     async def lrem(self, key: Key, count: int, item: Any, *, timeout: Duration | None = None) -> int:
         """Remove the first `count` items that equal `item`, and return how many were removed.
@@ -725,8 +736,8 @@ class AsyncCollections(AsyncKeys):
         A negative `count` removes the last ones, and 0 removes all. The call is atomic for up to 2,000 items, where
         every 8 KiB of data count as one more item. With more, an error can leave some of them removed.
         """
-        command = lists.lrem(self._values, key, count, item)
-        return await self._run_pages(lists.remove_any_form(self._commands, self._values, command), timeout)
+        search = self._search(key, item, timeout)
+        return await self._run_pages(search.remove(search.removal(count)), timeout)
 
     async def ltrim(self, key: Key, start: int, end: int, *, timeout: Duration | None = None) -> bool:
         """Keep only the items with indexes from `start` to `end`, inclusive, and return True.

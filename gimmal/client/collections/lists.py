@@ -10,11 +10,9 @@ from typing import Any, Literal, TypeAlias
 from gimmal.client.calls.commands import Commands, encode_key, new_ttl_to_ms
 from gimmal.client.calls.flows import Flow
 from gimmal.client.calls.numbers import integer
-from gimmal.client.collections.items import item_bytes
 from gimmal.client.collections.reads import MemberRange, by_rank, item_value
 from gimmal.client.core.calls import Call
 from gimmal.client.values.encoding import Values
-from gimmal.client.values.unset import NOTE_BYTES
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.store import lists, logs, members
 from gimmal.store.collection import LIST
@@ -43,18 +41,12 @@ def _checked_size(items: tuple[bytes, ...]) -> tuple[bytes, ...]:
     return items
 
 
-def _forms(values: Values, stored: bytes) -> list[bytes]:
-    """Return the bytes under which a list may have an item: below level 9, a model was stored without its note."""
-    earlier = values.encode(values.decode(stored)) if NOTE_BYTES in stored else stored
-    return [stored] if earlier == stored else [stored, earlier]
-
-
 # -- writes -------------------------------------------------------------------------------------------------------
 
 
 def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, xx: bool, ttl: object) -> Command:
     """Return the write that adds items at one end."""
-    stored = tuple([item_bytes(values, item) for item in items])
+    stored = tuple([values.encode(item) for item in items])
     if not 0 < len(stored) <= limits.MEMBERS_MAX:
         advice = "; use several calls" if stored else ""
         raise InvalidArgument(f"a push must have 1 to {limits.MEMBERS_MAX} items, not {len(stored)}{advice}")
@@ -73,18 +65,12 @@ def at_offset(command: Command, offset: object) -> Command:
 
 def lset(values: Values, key: object, index: object, item: Any) -> Command:
     """Return the write that replaces an item."""
-    return lists.REPLACE, encode_key(key), integer("index", index), item_bytes(values, item)
+    return lists.REPLACE, encode_key(key), integer("index", index), values.encode(item)
 
 
-def linsert(values: Values, key: object, where: object, pivot: Any, item: Any) -> Command:
-    """Return the write that adds an item beside another."""
-    both = _checked_size((item_bytes(values, pivot), item_bytes(values, item)))
-    return lists.INSERT, encode_key(key), *both, _is_second("where", where, "BEFORE", "AFTER")
-
-
-def lrem(values: Values, key: object, count: object, item: Any) -> Command:
-    """Return the write that removes equal items. `remove_any_form` sends it."""
-    return lists.REMOVE, encode_key(key), item_bytes(values, item), integer("count", count)
+def insertion(key: bytes, pivot: bytes, item: bytes, where: object) -> Command:
+    """Return the write that adds a stored item beside another."""
+    return lists.INSERT, key, *_checked_size((pivot, item)), _is_second("where", where, "BEFORE", "AFTER")
 
 
 def ltrim(key: object, start: object, end: object) -> Command:
@@ -97,36 +83,16 @@ def remove_all(commands: Commands, command: Command) -> Flow[int]:
     code, key, item, count = command
     total = 0
     while True:
-        left = _left_of(count, total)
+        left = left_of(count, total)
         work, removed = yield commands.one((code, key, item, left))
         total += int(removed)
         if work < limits.REMOVAL_WORK_MAX or removed == abs(left):
             return total
 
 
-def remove_any_form(commands: Commands, values: Values, command: Command) -> Flow[int]:
-    """As `remove_all`, and go on with the earlier form of the item."""
-    code, key, item, count = command
-    total = 0
-    for stored in _forms(values, item):
-        total += yield from remove_all(commands, (code, key, stored, _left_of(count, total)))
-        if count and total == abs(count):
-            break
-    return total
-
-
-def _left_of(count: int, removed: int) -> int:
+def left_of(count: int, removed: int) -> int:
+    """Return the count of a REMOVE that goes on after some items."""
     return count + removed if count < 0 else count and count - removed
-
-
-def insert_beside_any_form(commands: Commands, values: Values, command: Command) -> Flow[int]:
-    """Send an INSERT, and repeat it with the earlier form of its pivot if the list lacks that."""
-    code, key, pivot, item, is_after = command
-    for stored in _forms(values, pivot):
-        length: int = yield commands.one((code, key, stored, item, is_after))
-        if length >= 0:
-            break
-    return length
 
 
 def trim_all(commands: Commands, command: Command) -> Flow[None]:
@@ -162,31 +128,3 @@ def first_items(commands: Commands, key: bytes, count: int, *, is_right: bool) -
 
     member_range = MemberRange(stop=count, is_reverse=is_right)
     return commands.one(members.range_command(key, LIST, member_range, limit=count), decode)
-
-
-def lpos(
-    commands: Commands, values: Values, key: object, item: Any, *, rank: object, count: object, maxlen: object
-) -> Flow[Any]:
-    """Return the index of an equal item or None; with `count`, a list of indexes."""
-    first = 1 if rank is None else integer("rank", rank, -limits.INTEGER_MAX)
-    if not first:
-        raise InvalidArgument("rank is 1 for the first equal item, or -1 for the last one, not 0")
-    wanted = 1 if count is None else integer("count", count, 0) or limits.INTEGER_MAX
-    within = (0 if maxlen is None else integer("maxlen", maxlen, 0)) or limits.INTEGER_MAX
-    data = encode_key(key)
-    for stored in _forms(values, item_bytes(values, item)):
-        if found := (yield from _indexes(commands, data, stored, first, wanted, within)):
-            break
-    return next(iter(found), None) if count is None else found
-
-
-def _indexes(commands: Commands, key: bytes, stored: bytes, first: int, wanted: int, within: int) -> Flow[list[int]]:
-    found: list[int] = []
-    while limit := min(wanted - len(found), limits.MEMBERS_MAX):
-        find = lists.find_command(key, stored, skipped=abs(first) - 1 + len(found), limit=limit, is_reverse=first < 0)
-        length, indexes = yield commands.one(find)
-        near = [index for index in indexes if (length - 1 - index if first < 0 else index) < within]
-        found += near
-        if len(near) < limit:
-            break
-    return found

@@ -14,11 +14,9 @@ from gimmal.client.calls.arguments import key_text
 from gimmal.client.calls.commands import Commands, encode_key
 from gimmal.client.calls.flows import Flow
 from gimmal.client.calls.numbers import integer, score
-from gimmal.client.collections.items import remembering
 from gimmal.client.collections.writes import encode_member, item_batches
 from gimmal.client.core.calls import Call
 from gimmal.client.values.encoding import Values, unreadable
-from gimmal.client.values.unset import NOTE_BYTES
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
 from gimmal.store import keys as kv, members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
@@ -174,11 +172,9 @@ def field_values(values: Values, key: object, fields: Sequence[object], stored: 
 def item_values(values: Values, key: object, stored: Sequence[bytes]) -> list[Any]:
     """Return the items of a list from their stored bytes."""
     try:
-        found = decoded(values, stored)
+        return decoded(values, stored)
     except GimmalError as error:
         raise with_key(unreadable(f"an item of key {quoted(key)}", error), key) from error
-    has_hidden_notes = not values.keeps_notes and NOTE_BYTES in b"".join(stored)
-    return list(map(remembering, found, stored)) if has_hidden_notes else found
 
 
 def decoded(values: Values, stored: Sequence[bytes]) -> list[Any]:

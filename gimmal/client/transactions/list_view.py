@@ -44,11 +44,13 @@ class ListView:
     def indexes_of(self, item: bytes) -> list[int]:
         """Return the indexes of all equal items."""
         stored, found, first = self.stored_indexes[item], list[int](), 0
+        pattern = lists.pattern_for(item)
+        matches = item.__eq__ if pattern is None else pattern.matches
         for run in self._runs:
             if isinstance(run, range):
                 found += [first + index - run.start for index in _within(stored, run.start, run.stop)]
             else:
-                found += [first + index for index, other in enumerate(run) if other == item]
+                found += [first + index for index, other in enumerate(run) if matches(other)]
             first += len(run)
         return found
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from gimmal.client.collections import lists, reads
 from gimmal.client.collections.reads import MemberRange
+from gimmal.client.collections.searches import Search
 from gimmal.client.pops import list_pops
 from gimmal.gateway.arguments import (
     WRONG_TYPE,
@@ -38,6 +39,7 @@ from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
 from gimmal.store.collection import LIST
 from gimmal.store.lists import push_command
 from gimmal.types import Command
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import limits
 
 
@@ -226,6 +228,11 @@ async def lindex(context: CommandContext, key: bytes, index: bytes) -> Reply:
     return string_of(await context.read(lists.lindex(context.commands, context.values, key, integer(index), None)))
 
 
+def _search(context: CommandContext, key: bytes, element: bytes) -> Search:
+    """The level makes no difference for a string."""
+    return Search(context.commands, context.values, key, value_of(element), lambda: OLDEST_LEVEL)
+
+
 async def lpos(context: CommandContext, key: bytes, element: bytes, *rest: bytes) -> Reply:
     """Return the index of an item, or with COUNT an array of indexes."""
     options = options_of(rest, (), (b"RANK", b"COUNT", b"MAXLEN"))
@@ -237,7 +244,7 @@ async def lpos(context: CommandContext, key: bytes, element: bytes, *rest: bytes
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
             "or use negative to start from the end of the list"
         )
-    search = lists.lpos(context.commands, context.values, key, value_of(element), rank=rank, count=count, maxlen=maxlen)
+    search = _search(context, key, element).lpos(rank=rank, count=count, maxlen=maxlen)
     found: Reply = await context.read(search)
     return found
 
@@ -256,12 +263,12 @@ async def lset(context: CommandContext, key: bytes, index: bytes, element: bytes
 async def linsert(context: CommandContext, key: bytes, where: bytes, pivot: bytes, element: bytes) -> Outcome:
     """Add an item beside another, and return the new length; -1 without that item, 0 without the key."""
     side = _one_of(where, "BEFORE", "AFTER")
-    return Writes([lists.linsert(context.values, key, side, value_of(pivot), value_of(element))])
+    return Writes([_search(context, key, pivot).insertion(side, value_of(element))])
 
 
 async def lrem(context: CommandContext, key: bytes, count: bytes, element: bytes) -> Outcome:
     """Remove equal items and return their number."""
-    command = lists.lrem(context.values, key, max(integer(count), -limits.INTEGER_MAX), value_of(element))
+    command = _search(context, key, element).removal(max(integer(count), -limits.INTEGER_MAX))
     if context.is_plain:
         return await context.connection.run(lists.remove_all(context.commands, command))
     return Writes([command], _removed_count, may_remove_job=True)

@@ -49,12 +49,21 @@ class SimulatedClient(AsyncCollections):
     def _timeout_or_default(self, timeout: Duration | None) -> float:
         return _TIMEOUT_S
 
+    def _feature_level(self, timeout: Duration | None) -> int:
+        return self.client.world.table.level
+
     def transaction(self, *, timeout: Duration | None = None) -> AsyncTransaction:
         runner: Any = self._run_flow
         queues = QueueClient(runner, self._values, {})
         queue: Any = self.client.queue
         return AsyncTransaction(
-            queues, self._commands, lambda name: queue(name).shards, AsyncLargeCommits(), _TIMEOUT_S, queue
+            queues,
+            self._commands,
+            lambda name: queue(name).shards,
+            AsyncLargeCommits(),
+            _TIMEOUT_S,
+            queue,
+            level=lambda: self._feature_level(None),
         )
 
     async def _run(self, call: Call[T], timeout: Duration | None) -> T:

@@ -1,5 +1,6 @@
 """A model keeps its unset fields on the ways that pass through a plain value."""
 
+import asyncio
 import io
 import sys
 
@@ -82,15 +83,21 @@ def test_a_list_finds_a_model_that_was_stored_without_its_note(gimmal_cluster, k
         assert (db.lrem(key, 1, wash), db.lpos(key, wash), db.linsert(key, "after", wash, "spin")) == (0, None, -1)
 
 
-@pytest.mark.parametrize("item", [Change(name="Ada"), [1, {"change": Change(name="Ada")}]], ids=["model", "nested"])
-def test_a_list_finds_an_item_with_a_note_that_was_read_without_a_type(gimmal_cluster, key, item):
+def test_a_model_that_returns_from_a_browser_is_removed(gimmal_cluster: LocalCluster, key: str) -> None:
+    async def remove() -> int:
+        async with gimmal.connect_async(gimmal_cluster.seeds, timeout=60) as db:
+            await db.rpush(key, Change(name="Ada"), Change(name="Ada"), Change(name="Ada"))
+            returned = Change.model_validate_json(Change(name="Ada").model_dump_json())
+            async with db.transaction() as tx:
+                tx.lrem(key, 1, returned)
+            return await db.lrem(key, 0, returned)
+
+    assert asyncio.run(remove()) == 2
+
+
+def test_an_item_that_was_read_without_a_type_can_be_cached(gimmal_cluster: LocalCluster, key: str) -> None:
+    calls = []
     with gimmal_cluster.connect(timeout=60) as db:
-        db.rpush(key, item, item)
-        found = db.lindex(key, 0)
-        assert "unset" not in repr(found)
-        db.rpush(key, found)
-        assert db.lpos(key, found, count=0) == [0, 1, 2]
-        db.transact(lambda tx: tx.lrem(key, 1, found))
-        assert db.lrem(key, 1, db.lmove(key, key)) == 1
-        found.clear()
-        assert (db.lrem(key, 0, found), db.llen(key)) == (0, 1)
+        db.rpush(key, Change(name="Ada"))
+        echo = db.cached(name=key, ttl=60)(lambda item: calls.append(item) or item)
+        assert [echo(db.lindex(key, 0)) for _ in range(2)] == calls * 2 == [{"name": "Ada", "retries": 3}] * 2

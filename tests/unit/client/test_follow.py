@@ -11,12 +11,14 @@ from gimmal.store.collection import LIST
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.members import LOAD_COLLECTION
+from gimmal.version import FEATURE_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.messages import Reply
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.fake_network import DROP
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
+from tests.unit.client.pops.test_pops import engines
 
 pytestmark = pytest.mark.slow
 
@@ -48,6 +50,20 @@ def test_a_waiting_reader_is_told_when_a_trimmed_list_grows_at_its_left_end(worl
     finish(world, reader, Task(world, db.lpush("k", 0), 0.1))
     assert isinstance(reader.error, InvalidArgument)
     assert "left end" in str(reader.error)
+
+
+@pytest.mark.parametrize("count", [3, 2 * limits.MEMBERS_MAX + 1])
+def test_a_list_can_be_followed_after_a_pop_has_put_all_its_items_back(world, db, count):
+    for engine in engines(world):
+        engine.keys.level = FEATURE_LEVEL
+    items = list(range(count))
+    for start in range(0, count, 1_000):
+        run(world, db.rpush("k", *items[start : start + 1_000], ttl=600))
+    with pytest.raises(TypeMismatch):
+        run(world, db.lpop("k", count, type=list[str]))
+    run(world, db.rpush("k", "next"))
+    assert values(world, db) == [*items, "next"]
+    assert run(world, db.ttl("k")) > 500
 
 
 def test_two_runs_of_a_writer_give_each_entry_once_through_lost_replies_and_a_failover(world, db):
