@@ -40,6 +40,8 @@ def _classes_of(kind: Any) -> Any:
         return int | float | kind
     if hasattr(kind, "__get_pydantic_core_schema__") and not hasattr(kind, "model_validate"):
         return object  # the values of a class such as `EmailStr` are not its instances
+    if origin := getattr(kind, "__pydantic_generic_metadata__", {}).get("origin"):
+        return origin  # a library may build a `Reply[Drink]` as a `Reply[T]`, which is another class in pydantic
     try:
         isinstance(None, kind)
     except TypeError:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.client.calls.commands import encode_key
 from gimmal.client.values.encoding import Values
-from gimmal.client.values.plain import SCALARS, is_array_type, python_number, type_name
+from gimmal.client.values.plain import SCALARS, conversion_advice, is_array_type, python_number, type_name
 from gimmal.errors import CommandError
 from gimmal.system.signatures import signature_of
 
@@ -86,7 +86,9 @@ def _script_name(variables: Mapping[str, Any]) -> str | None:
     file = variables.get("__file__")
     if not file or file.startswith("<"):
         return None
-    path = Path(file).resolve()
+    path, bundle = Path(file).resolve(), getattr(sys, "_MEIPASS", None)
+    if bundle and path.is_relative_to(bundle := Path(bundle).resolve()):  # PyInstaller may choose it anew at each start
+        path = Path(sys.executable).resolve() / path.relative_to(bundle)
     return f"{path.stem}@{blake2b(os.fsencode(path), digest_size=8).hexdigest()}"
 
 
@@ -179,5 +181,5 @@ class _Fingerprint:
         elif is_array_type(kind):
             raise TypeError("(array.dtype.str, array.shape, array.tobytes()) identifies an array of numbers")
         else:
-            raise TypeError(f"{type_name(kind)} is not a plain type")
+            raise TypeError(f"{type_name(kind)} is not a plain type; {conversion_advice(kind)}")
         return b"%s(%s)" % (kind.__name__.encode(), b"".join(parts))

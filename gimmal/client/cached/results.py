@@ -22,7 +22,7 @@ from typing import Any, Final
 from gimmal.client.cached.annotations import Check, check_for
 from gimmal.client.cached.identity import VARIANT_NOTES
 from gimmal.client.values.encoding import Values, encode_copy, with_simplified_retry
-from gimmal.client.values.objects import check_unchanged, field_names
+from gimmal.client.values.objects import check_unchanged, field_names, refuse_iterators
 from gimmal.client.values.plain import Copier, is_array_type
 from gimmal.client.values.typed import ValueType, storable, value_type
 from gimmal.errors import TooLarge, TypeMismatch
@@ -64,6 +64,7 @@ class Results:
             if self._annotation is inspect.Signature.empty:
                 advice = "" if is_array_type(type(result)) else ". Return plain values, or annotate the result's type"
                 raise TypeError(f"{reason}{advice}") from None
+        refuse_iterators(result)  # the caller still gets this result
         dumped = self._type.dump(result, as_json=self._values.has_serializer)
         return self._encode_exactly(result, dumped, Copier(storable), {**notes, "typed": True})
 
@@ -107,7 +108,8 @@ class Results:
         try:
             read_back, _ = self._read(stored)
         except TypeMismatch as mismatch:
-            raise TypeError(str(mismatch)) from None
+            way_out = self._type.way_out(result) if "typed" in notes else ""
+            raise TypeError(f"{mismatch}{way_out}") from None
         check_unchanged(result, read_back, same_types=True)
         return stored
 

@@ -8,11 +8,19 @@ import copy as copying
 import dataclasses
 import sys
 from collections import OrderedDict, deque
+from collections.abc import Iterator
 from functools import lru_cache
 from types import MemberDescriptorType, MethodType, UnionType
 from typing import Any, Final, Union, get_args, get_origin
 
-from gimmal.client.values.plain import SCALARS, contents, is_container_subclass, python_number
+from gimmal.client.values.plain import (
+    SCALARS,
+    contents,
+    conversion_advice,
+    is_container_subclass,
+    python_number,
+    unsupported,
+)
 
 _ROW_STATE: Final = "_sa_instance_state"  # where SQLAlchemy keeps what it knows about a row
 _MISSING: Final = object()
@@ -71,14 +79,17 @@ class Class:
         return True
 
     def attributes(self, value: Any) -> list[str]:
-        """Return the names of an object's state besides its fields, without what Python or a library maintains."""
-        kind = type(value)
-        return [name for name in self.other_slots if hasattr(value, name)] + [
+        """Return the names of an object's state besides its fields, without what Python or a library maintains.
+
+        A model declares its private state. Libraries add more, such as the id of a request, and `==` ignores that too.
+        """
+        kind, ignored = type(value), "_" if self.is_model else "__"
+        return [name for name in self.other_slots if not name.startswith(ignored) and hasattr(value, name)] + [
             name
             for name, part in getattr(value, "__dict__", {}).items()
             if name not in self.name_set
             and name != _ROW_STATE
-            and not name.startswith("__")
+            and not name.startswith(ignored)
             and type(part) is not MethodType
             and not _is_cached_property(kind, name)
         ]
@@ -301,7 +312,7 @@ class _Comparison:
     def _change_with_undeclared(self, described: Class, value: Any, copy: Any) -> _Change | None:
         fields, copies = described.fields(value), described.fields(copy)
         if fields.keys() != copies.keys():
-            return _Change(value, _OTHER_VALUE)
+            return _Change(value, f"{_OTHER_VALUE}. {_way_out(value)}")
         return self._first_change(list(fields.values()), [copies[name] for name in fields], list(fields))
 
 
@@ -325,8 +336,12 @@ def _lost_fields(described: Class, value: Any, copy: Any) -> str:
     )
 
 
+def _way_out(owner: Any) -> str:
+    return f"If the class is not yours, {conversion_advice(type(owner))}"
+
+
 def _lost_attribute(owner: Any, name: str) -> str:
-    advice = "Declare it as a field, or compute it in a property"
+    advice = "Declare it as a field, or compute it in a property. " + _way_out(owner)
     if _ROW_STATE in getattr(owner, "__dict__", ()):
         advice = f"To store only the columns, pass {type(owner).__name__}(**row.model_dump())"
     return f"without the value of its attribute {name}, which is no field. {advice}"
@@ -402,6 +417,22 @@ def simplified(value: Any, *, keeps_types: bool, lists_sets: bool = False) -> An
 
 
 _set_field: Final[Any] = object.__setattr__  # the class may be frozen, or validate assignments
+
+
+def refuse_iterators(value: Any) -> None:
+    """Raise TypeError if a value has an iterator, such as the body of a download. A dump would use it up."""
+    kind = type(value)
+    if kind in SCALARS:
+        return
+    if (described := class_of(value)) is not None:
+        value = described.fields(value)
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, (list, tuple, deque)):
+        for part in value:
+            refuse_iterators(part)
+    elif isinstance(value, Iterator):
+        raise unsupported(value)
 
 
 def field_names(value: Any) -> set[str]:

@@ -24,9 +24,22 @@ ARRAY_ADVICE: Final = "use array.tolist(), or for a large array the bytes that n
 _KEY_TYPES: Final[tuple[type, ...]] = (str, bytes, int, *EXTENSION_TYPES)
 _KEY_NAMES: Final = "str, bytes, int, datetime, date, time, timedelta, UUID and Decimal"
 _ADVICE: Final = (
-    f"supported are None, bool, float, {_KEY_NAMES}, also in lists, tuples and dicts. Dataclasses and pydantic models "
+    f"Supported are None, bool, float, {_KEY_NAMES}, also in lists, tuples and dicts. Dataclasses and pydantic models "
     "are stored too, and return with type=. For other types, pass serializer= to connect or open"
 )
+_CONVERSION_BY_ATTRIBUTE: Final = {
+    "model_dump": "value.model_dump(warnings=False)",
+    "__attrs_attrs__": "attrs.asdict(value)",
+    "__struct_fields__": "msgspec.structs.asdict(value)",
+    "getlist": "{name: value.getlist(name) for name in value}",  # its `to_dict` has one value of each field
+    "iterrows": "value.to_dict('list')",  # its default has the numbers of the rows as keys, and those are limited
+    "to_dict": "value.to_dict()",
+    "_asdict": "value._asdict()",
+    "tolist": "value.tolist()",
+    "keys": "dict(value)",
+    "issubset": "list(value)",
+    "read": "value.read()",
+}
 _DEPTH_MAX: Final = 100
 
 
@@ -36,10 +49,21 @@ def type_name(kind: type) -> str:
     return kind.__name__ if package in ("builtins", "__main__") else f"{package}.{kind.__name__}"
 
 
+def conversion_advice(kind: object) -> str:
+    """Return how to store a value of a class without changing the class, which may be a library's."""
+    if is_array_type(kind):
+        return f"convert it: {ARRAY_ADVICE}"
+    for attribute, conversion in _CONVERSION_BY_ATTRIBUTE.items():
+        if hasattr(kind, attribute):
+            return f"convert it, for example with `{conversion}`"
+    return "convert it to what you need of it, such as its id, its text, or a dict of its attributes"
+
+
 def unsupported(value: object) -> TypeError:
     """Return the error for a value that has no plain form."""
-    advice = ARRAY_ADVICE if is_array_type(type(value)) else _ADVICE
-    return TypeError(f"a value of type {type_name(type(value))} cannot be stored; {advice}")
+    kind = type(value)
+    others = "" if is_array_type(kind) else f". {_ADVICE}"
+    return TypeError(f"a value of type {type_name(kind)} cannot be stored; {conversion_advice(kind)}{others}")
 
 
 def _is_of_numpy(kind: object, name: str) -> bool:

@@ -14,8 +14,8 @@ from types import GenericAlias, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Union, get_args, get_origin
 
 from gimmal.client.values.forms import Validator, has_secret, is_secret, parts_of, with_secrets
-from gimmal.client.values.objects import simplified
-from gimmal.client.values.plain import ARRAY_ADVICE, is_array_type, type_name, unsupported
+from gimmal.client.values.objects import is_object, simplified
+from gimmal.client.values.plain import conversion_advice, is_array_type, type_name, unsupported
 from gimmal.client.values.unset import DIGITS_MAX, Reader, add_notes
 from gimmal.errors import TypeMismatch
 
@@ -48,8 +48,9 @@ class ValueType:
 
     def __init__(self, annotation: Any) -> None:
         self.name = annotation.__name__ if isinstance(annotation, type) else repr(annotation)
-        if is_array_type(get_origin(annotation) or annotation):
-            raise TypeError(f"cannot use {self.name} as a type: {ARRAY_ADVICE}")
+        kind = get_origin(annotation) or annotation
+        if is_array_type(kind):
+            raise TypeError(f"cannot use {self.name} as a type; {conversion_advice(kind)}")
         import pydantic  # noqa: PLC0415
 
         self._invalid = pydantic.ValidationError
@@ -57,6 +58,9 @@ class ValueType:
         try:
             self._adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(annotation)
             self._adapter.rebuild(raise_errors=True)  # else a name that is not defined fails with the first value
+        except pydantic.PydanticSchemaGenerationError as error:  # its advice is for the author of a class
+            advice = f"for a value that pydantic does not know, {conversion_advice(kind)}, and name the type of that"
+            raise TypeError(f"cannot use {self.name} as a type; {advice}. {error}") from error
         except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
             raise TypeError(f"cannot use {self.name} as a type: {error}") from error
         parts = list(parts_of(self._adapter.core_schema))
@@ -83,7 +87,11 @@ class ValueType:
                 dumped = self._dump(listed, warnings="none")  # it would warn of the lists
             return _to_json(dumped) if as_json else dumped
         except ValueError as error:
-            raise TypeError(f"the value cannot be stored as {self.name}: {error}") from error
+            raise TypeError(f"the value cannot be stored as {self.name}: {error}{self.way_out(value)}") from error
+
+    def way_out(self, value: Any) -> str:
+        """Return the end of an error for a value that does not fit. Libraries build objects without validating them."""
+        return f". If the class is not yours, {conversion_advice(type(value))}" if is_object(value) else ""
 
     def _dump(self, value: Any, *, warnings: Any) -> Any:
         dumped = self._adapter.dump_python(value, round_trip=True, warnings=warnings)
@@ -197,6 +205,9 @@ class _Arguments(ValueType):
 
     def expected(self, value: Any) -> Any:
         return self._convert(value, ValueType.expected, TypeError) if self._has_collections else value
+
+    def way_out(self, value: Any) -> str:
+        return next(filter(None, map(super().way_out, value.values())), "")
 
     def dump(self, value: Any, *, as_json: bool = False) -> Any:
         return self._convert(value, functools.partial(ValueType.dump, as_json=as_json), TypeError)

@@ -166,6 +166,13 @@ def test_an_attribute_that_is_no_field_is_not_lost(way: Callable[[Any], Any], va
 
 
 @each_way
+def test_only_a_model_may_lose_an_undeclared_private_attribute(way: Callable[[Any], Any]) -> None:
+    assert way(with_attribute(Profile(), "_request_id")) == Profile()
+    with pytest.raises(TypeError, match="its attribute _secret, which is no field"):
+        way(with_attribute(Pet("Rex"), "_secret"))
+
+
+@each_way
 def test_attributes_that_a_reader_makes_again_are_accepted(way: Callable[[Any], Any]) -> None:
     cart = way(Cart([Pet("Rex"), Pet("Tom")]))
     assert (cart.pets[1].cart is cart, way(Price(100)).gross) == (True, 100)
