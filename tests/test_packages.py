@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from gimmal.testing import LocalCluster
 from tests.compiled import ROOT, listed_modules
 from tests.doc_pages import LINK, TOOLS, blocks_of
 
@@ -23,6 +24,17 @@ PACKAGES = {"sdist": "*.tar.gz", "pure": "*-py3-none-any.whl", "compiled": "*-cp
 PRINT_FILES = (
     "import importlib, sys; print(*(importlib.import_module(name).__file__ for name in sys.argv[1:]), sep='\\n')"
 )
+
+TOOL = """
+import gimmal, gimmal.wire.codec
+
+@gimmal.cached(ttl=600)
+def compute():
+    print("computed")
+
+compute()
+print(gimmal.wire.codec.__file__[-3:])
+"""
 
 
 def run(*command: str | Path, directory: Path = ROOT) -> str:
@@ -62,6 +74,16 @@ def test_a_package_runs_the_first_example(kind: str, packages: dict[str, Path], 
     files = list(map(Path, run(python, "-c", PRINT_FILES, *listed_modules(), directory=tmp_path).splitlines()))
     assert all(file.is_relative_to(venv) for file in files)
     assert {file.suffix for file in files} == {".so" if kind == "compiled" else ".py"}
+
+
+def test_a_tool_from_pyinstaller_starts_and_finds_its_cached_results(packages: dict[str, Path], tmp_path: Path) -> None:
+    run(sys.executable, "-m", "pip", "install", "--no-deps", "--target", tmp_path, packages["compiled"])
+    (tmp_path / "tool.py").write_text(TOOL)
+    unused = [f"--exclude-module={name}" for name in ("hypothesis", "mypy", "numpy", "pytest")]  # only to save time
+    run(sys.executable, "-m", "PyInstaller", "--onefile", *unused, "tool.py", directory=tmp_path)
+    with LocalCluster(nodes=1) as cluster:
+        outputs = [run("env", f"GIMMAL_URL={cluster.seeds}", tmp_path / "dist/tool").split() for _ in range(2)]
+    assert outputs == [["computed", ".so"], [".so"]]
 
 
 def test_auditwheel_accepts_the_tag_of_the_compiled_wheel(packages: dict[str, Path]) -> None:

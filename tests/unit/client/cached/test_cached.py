@@ -103,6 +103,18 @@ def test_a_script_has_the_name_of_its_file_also_in_its_workers() -> None:
     assert Names().of(run_as_module) == Names().of(defined(__name__="shop.users")) == "shop.users.load"
 
 
+def test_a_frozen_script_has_the_name_of_its_executable(monkeypatch: pytest.MonkeyPatch) -> None:
+    def name_in(executable: str, bundle: str, script: str = "") -> str:
+        monkeypatch.setattr("sys.executable", executable)
+        monkeypatch.setattr("sys._MEIPASS", bundle, raising=False)
+        return Names().of(defined(__name__="__main__", __file__=script or f"{bundle}/main.py"))
+
+    assert (
+        name_in("/bin/notes", "/tmp/_MEI1") == name_in("/bin/notes", "/tmp/_MEI2") != name_in("/bin/mail", "/tmp/_MEI2")
+    )
+    assert name_in("/bin/notes", "/tmp/_MEI1", "/a/main.py") != name_in("/bin/notes", "/tmp/_MEI1", "/b/main.py")
+
+
 def test_a_name_that_other_functions_can_have_is_refused() -> None:
     def closure() -> None:
         pass
