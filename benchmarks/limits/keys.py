@@ -21,9 +21,8 @@ async def keys_of_a_call(trial: Trial) -> None:
     value = value_of(limits.SET_MANY_BYTES_MAX // len(keys) - limits.KEY_BYTES_MAX)
     mapping = dict.fromkeys(keys, value)
     await db.set_many(mapping, TTL_MAX_S)
-    trial.begin("exceed")  # larger calls are divided
-    mapping[keys[0]] += b"."
-    await db.set_many(mapping, TTL_MAX_S)
+    with trial.exceeding(TooLarge):  # the keys have one hash tag
+        await db.set_many(mapping | {keys[0]: value + b"."}, TTL_MAX_S)
     assert await db.get_many([*keys, TAG]) == mapping
     with trial.exceeding(InvalidArgument):
         await db.set(keys[0] + ".", 0)
@@ -33,6 +32,21 @@ async def keys_of_a_call(trial: Trial) -> None:
     assert await db.get_many(keys) == mapping
     trial.begin("release")
     assert await db.delete_many(keys) == len(keys)
+
+
+async def atomic_calls(trial: Trial) -> None:
+    """Keys with one hash tag in a call, and members in a write or a read."""
+    db, mapping = trial.db, {f"{TAG}{number}": number for number in range(limits.ATOMIC_MAX)}
+    await db.set_many(mapping, TTL_MAX_S)
+    await db.zadd(TAG, mapping)
+    with trial.exceeding(TooLarge):
+        await db.delete_many([*mapping, TAG])
+    with trial.exceeding(InvalidArgument):
+        await db.zrem(TAG, *mapping, TAG)
+    await trial.fail_over()
+    assert await db.get_many(mapping) == mapping
+    trial.begin("release")
+    assert await db.delete_many(mapping) == await db.zrem(TAG, *mapping) == len(mapping)
 
 
 async def value_size(trial: Trial) -> None:
@@ -179,6 +193,7 @@ async def locks(trial: Trial) -> None:
 
 ROWS: list[Row] = [
     keys_of_a_call,
+    atomic_calls,
     value_size,
     value_entries,
     member_size,

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeAlias
 from cachelib import BaseCache
 
 import gimmal
-from gimmal.client.calls.halving import read_all
+from gimmal.client.calls.halving import delete_all, read_all
 from gimmal.contrib.entries import Namespace, dump, load, store
 from gimmal.contrib.outages import LenientCache
 
@@ -95,7 +95,7 @@ class GimmalCache(LenientCache, BaseCache):
 
     def delete_many(self, *keys: str) -> list[str]:
         """Delete several keys, and return those that do not exist any more."""
-        count = self.attempt(lambda: self.client.delete_many(map(self._namespace.key, keys)))
+        count = self.attempt(lambda: delete_all(self.client.delete_many, map(self._namespace.key, keys)))
         return [] if count is None else list(keys)
 
     def inc(self, key: str, delta: int = 1) -> int | None:

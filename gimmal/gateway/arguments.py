@@ -11,6 +11,7 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
+from gimmal.client.calls.halving import pages_of
 from gimmal.gateway.resp import ReplyError, Unsupported, shown
 from gimmal.wire import limits
 
@@ -111,7 +112,7 @@ def pairs_of(command: str, arguments: Sequence[bytes]) -> list[tuple[bytes, byte
 
 def batches(items: Sequence[_T]) -> list[list[_T]]:
     """Return members or items in lists that each fit into one write."""
-    return [list(items[start : start + limits.MEMBERS_MAX]) for start in range(0, len(items), limits.MEMBERS_MAX)]
+    return list(map(list, pages_of(items, limits.MEMBERS_MAX)))
 
 
 def seconds_until(unit: bytes, argument: bytes) -> float:

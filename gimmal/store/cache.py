@@ -14,7 +14,7 @@ from gimmal.store.key_state import Keys
 from gimmal.store.keys import EVICT, INCR, LOAD, PART, SET, SET_MANY
 from gimmal.store.missing_ttl import TTL_VARIANTS
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of, since
+from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of, may_be_large, since
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL
 
@@ -73,6 +73,7 @@ def _set_many_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> int:
 
 
 SET_MANY_CACHE: Final = _variant_of(SET_MANY, 28, _set_many_cache)
+may_be_large(SET_MANY_CACHE, since=COMMANDS[SET_MANY].large_level)
 
 
 def _marking(plain_code: int) -> Write:

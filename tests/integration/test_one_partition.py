@@ -7,7 +7,7 @@ import pytest
 import gimmal
 from gimmal.cli import main
 from gimmal.testing import LocalCluster
-from gimmal.wire.limits import OPERATIONS_MAX
+from gimmal.wire.limits import ATOMIC_MAX, OPERATIONS_MAX
 from tests.integration.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.slow
@@ -38,3 +38,17 @@ def test_it_survives_its_leader_and_moves_to_more_partitions(directories: Path) 
         assert [db.queue("mail").consume(timeout=PATIENCE_S).payload for _ in range(2)] == [0, 1]
         assert db.get_many(KEYS) == KEYS
         assert db.delete_many(KEYS) == len(KEYS)
+
+
+def test_the_largest_atomic_calls_survive_their_leader_and_a_restart() -> None:
+    names = [f"{{prices}}:{number}" for number in range(ATOMIC_MAX)]
+    values = dict.fromkeys(names, bytes(400))
+    with LocalCluster(3, partitions=1, data_dir=True) as cluster, cluster.connect(timeout=PATIENCE_S) as db:
+        assert (db.set_many(values), db.sadd("names", *names)) == (ATOMIC_MAX, ATOMIC_MAX)
+        cluster.wait_healthy()
+        cluster.kill(leader := cluster.leader_of("names"))
+        assert (db.get_many(names), db.smismember("names", names)) == (values, [True] * ATOMIC_MAX)
+        assert (db.delete_many(names), db.srem("names", *names)) == (ATOMIC_MAX, ATOMIC_MAX)
+        cluster.start(leader)
+        cluster.wait_healthy()
+        assert main(["verify", "--seeds", cluster.seeds]) == 0

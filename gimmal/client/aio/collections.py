@@ -11,6 +11,7 @@ from gimmal.client.calls.numbers import Duration
 from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.follow import Follower, LogEntry
 from gimmal.client.collections.lists import End, Side
+from gimmal.client.collections.parts import atomic_parts_of, write_together
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.collections.searches import Search
 from gimmal.client.collections.shared_waits import AsyncSharedWaits
@@ -41,20 +42,23 @@ class AsyncCollections(AsyncKeys):
     Below feature level 10, or with more than 10,000 entries, a search for a dict or model prefers items with the same
     fields set. If it finds too few, the client reads the list, and the call is not atomic.
 
-    A write is atomic, and can name 1 to 1,000 members. Its `ttl` is in seconds: the whole key then expires, but not
-    before that time is over. Only the `ttl` of an increment never extends a time to live that the key already has.
+    A write is atomic, and can name 1 to 32,768 members. Its `ttl` is in seconds, and concerns the whole key: one
+    without an expiry gets this one, with all its members. An earlier expiry is extended, except by an increment.
 
     A read of a whole collection or of a range returns a consistent snapshot. For up to 100,000 members, this works
     however busy the writers are. A larger read raises `Conflict` if the key keeps changing. In that case, use
     `hscan_iter`, `sscan_iter` or `zscan_iter`.
 
-    Reading or removing more than 1,000 members or 4 MiB takes several requests, and `timeout` covers all of them.
+    Reading or removing a range of over 1,000 members or 4 MiB takes several requests, and `timeout` covers all of them.
     Without a `timeout`, such a call continues for as long as the nodes reply.
     """
 
     _shared_waits: AsyncSharedWaits
 
     async def _write_members(self, command: Command, timeout: Duration | None) -> int:
+        parts = atomic_parts_of(command)
+        if len(parts) > 1:
+            return await self._run_flow(write_together(self._commands, parts), timeout)
         count: int = await self._run(self._commands.one(command), timeout)
         return count
 
@@ -104,9 +108,10 @@ class AsyncCollections(AsyncKeys):
     ) -> int:
         """Set one field of a hash, or all the fields in `mapping`. Return the number of fields that were added.
 
-        A value can be anything that `set` accepts. With `nx=True`, existing fields keep their values. With `ttl`, the
-        key expires in so many seconds, or later if it already does. The call is atomic, and takes up to 1,000 fields
-        and 15 MiB.
+        A value can be anything that `set` accepts. With `nx=True`, existing fields keep their values. The call is
+        atomic, and takes up to 32,768 fields and 15 MiB.
+
+        With `ttl`, the whole hash expires in so many seconds, **also if it had no expiry.** A later expiry stays.
 
         Raises:
             WrongType: the key contains something other than a hash.
@@ -151,7 +156,7 @@ class AsyncCollections(AsyncKeys):
     ) -> list[Any]:
         """Return the values of several fields in the given order, with None for a missing field.
 
-        The read is atomic for up to 1,000 fields and 4 MiB.
+        The read is atomic for up to 32,768 fields and 14 MiB.
         """
         return await self._run_pages(reads.hmget(self._commands, self._values.typed(type), key, fields, more), timeout)
 
@@ -168,7 +173,7 @@ class AsyncCollections(AsyncKeys):
         return self._scan_members(key, HASH, timeout, type)
 
     async def hdel(self, key: Key, *fields: Key, timeout: Duration | None = None) -> int:
-        """Remove up to 1,000 fields, and return how many existed. Removing the last field deletes the key."""
+        """Remove fields, and return how many existed. Removing the last field deletes the key."""
         return await self._write_members(writes.remove(key, HASH, fields), timeout)
 
     async def hexists(self, key: Key, field: Key, *, timeout: Duration | None = None) -> bool:
@@ -194,7 +199,7 @@ class AsyncCollections(AsyncKeys):
     # -- sets -------------------------------------------------------------------------------------------------
 
     async def sadd(self, key: Key, *members: Key, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
-        """Add up to 1,000 members to a set, and return how many were new. `ttl` works as in `hset`.
+        """Add members to a set, and return how many were new. `ttl` is for the whole set, as in `hset`.
 
         A member has the type of `key`, str or bytes, and is up to 8 MiB long.
 
@@ -210,7 +215,7 @@ class AsyncCollections(AsyncKeys):
         return await self._write_members(writes.sadd(key, members, ttl), timeout)
 
     async def srem(self, key: Key, *members: Key, timeout: Duration | None = None) -> int:
-        """Remove up to 1,000 members of a set, and return how many existed."""
+        """Remove members of a set, and return how many existed."""
         return await self._write_members(writes.remove(key, SET, members), timeout)
 
     async def sismember(self, key: Key, member: Key, *, timeout: Duration | None = None) -> bool:
@@ -223,7 +228,7 @@ class AsyncCollections(AsyncKeys):
     ) -> list[bool]:
         """Return for each of several members whether it is in a set, in the given order.
 
-        The read is atomic for up to 1,000 members.
+        The read is atomic for up to 32,768 members.
         """
         return await self._run_pages(reads.smismember(self._commands, key, members, more), timeout)
 
@@ -264,7 +269,7 @@ class AsyncCollections(AsyncKeys):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Set the scores of up to 1,000 members of a sorted set, and return the number of new members.
+        """Set the scores of members of a sorted set, and return the number of new members.
 
         A score is a float, and may be infinite, but not NaN. Members with the same score are sorted by their bytes.
 
@@ -303,7 +308,7 @@ class AsyncCollections(AsyncKeys):
         return score_of(await self._run(self._commands.one(writes.zincrby(key, amount, member, ttl)), timeout))
 
     async def zrem(self, key: Key, *members: Key, timeout: Duration | None = None) -> int:
-        """Remove up to 1,000 members of a sorted set, and return how many existed."""
+        """Remove members of a sorted set, and return how many existed."""
         return await self._write_members(writes.remove(key, SORTED_SET, members), timeout)
 
     async def zpopmin(
@@ -429,7 +434,7 @@ class AsyncCollections(AsyncKeys):
     ) -> int:
         """Append items at the right end of a list, and return its new length.
 
-        An item can be anything that `set` accepts, and one call takes up to 1,000 items and 15 MiB. With `xx=True`, a
+        An item can be anything that `set` accepts, and one call takes up to 32,768 items and 15 MiB. With `xx=True`, a
         missing list is not created, and the result is 0. `ttl` works as in `hset`.
 
         With `offset`, a writer that runs twice adds each item once. It is the number of items that were appended before

@@ -7,10 +7,10 @@ compiled module would convert or refuse a value before these checks see it.
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from itertools import islice
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from gimmal.client.calls.numbers import integer, milliseconds
+from gimmal.client.calls.tags import divided
 from gimmal.client.core.calls import Call
 from gimmal.client.core.compensations import OpenPops
 from gimmal.client.values.encoding import Values, unreadable
@@ -93,16 +93,9 @@ def _within_size(pairs: list[bytes]) -> list[list[bytes]]:
     """Divide keys and values so that each part fits into one SET_MANY."""
     if sum(map(len, pairs)) <= limits.SET_MANY_BYTES_MAX:
         return [pairs]
-    parts: list[list[bytes]] = [[]]
-    room = limits.SET_MANY_BYTES_MAX
-    for index in range(0, len(pairs), 2):
-        size_bytes = len(pairs[index]) + len(pairs[index + 1])
-        if size_bytes > room:
-            parts.append([])
-            room = limits.SET_MANY_BYTES_MAX
-        parts[-1] += pairs[index : index + 2]
-        room -= size_bytes
-    return parts
+    value_by_key = dict(zip(pairs[::2], pairs[1::2], strict=True))
+    parts = divided({key: len(key) + len(value) for key, value in value_by_key.items()})
+    return [[item for key in keys for item in (key, value_by_key[key])] for keys in parts]
 
 
 def _with_consistency(call: Call[_T], consistency: object) -> Call[_T]:
@@ -209,9 +202,10 @@ class Commands:
         """Return the call for the time to live of a key in seconds: -1 without expiry, -2 without such a key."""
         return _with_consistency(self.one((kv.TTL, encode_key(key)), _seconds), consistency)
 
-    def expire(self, key: object, ttl: object, if_version: object = None) -> Call[bool]:
-        """Return the call that sets the time to live of a key."""
-        return self.one(kv.set_ttl_command(encode_key(key), ttl_ms=ttl_to_ms(ttl), if_version=_condition(if_version)))
+    def expire(self, key: object, ttl: object, if_version: object = None, *, nx: object = False) -> Call[bool]:
+        """Return the call that sets the time to live of a key; with `nx`, only if it has none."""
+        command = kv.set_ttl_command(encode_key(key), ttl_ms=ttl_to_ms(ttl), if_version=_condition(if_version))
+        return self.one(kv.ONLY_WITHOUT_TTL.added_to(command, value=True) if nx else command)
 
     def persist(self, key: object) -> Call[bool]:
         """Return the call that removes the time to live of a key."""
@@ -242,7 +236,7 @@ class Commands:
     # -- many keys --------------------------------------------------------------------------------------------
 
     def get_many(self, keys: Iterable[object], consistency: object) -> Call[dict[Any, Any]]:
-        """Return the call for the values of many keys."""
+        """Return the call for the values of many keys, in their order."""
         names: Iterable[object] = keys if isinstance(keys, str | bytes) else list(keys)
         partitions, groups = self.by_partition(names)
         aliases = _aliases(names, groups)
@@ -266,6 +260,8 @@ class Commands:
                 for by_key in (found, failed):
                     if key in by_key:
                         by_key[alias] = by_key[key]
+            if len(groups) > 1 or aliases:
+                found = {key: found[key] for key in names if key in found}
             if failed:
                 error = next(iter(failed.values()))
                 error.done, error.failed = found, failed
@@ -341,13 +337,12 @@ class Commands:
         if max(map(len, groups.values()), default=0) <= limits.OPERATIONS_MAX:
             return list(groups), list(groups.values())
         partitions: list[int] = []
-        divided: list[dict[bytes, object]] = []
+        parts: list[dict[bytes, object]] = []
         for partition, whole in groups.items():
-            items = iter(whole.items())
-            while some := dict(islice(items, limits.OPERATIONS_MAX)):
+            for some in divided({data: len(data) for data in whole}):
                 partitions.append(partition)
-                divided.append(some)
-        return partitions, divided
+                parts.append({data: whole[data] for data in some})
+        return partitions, parts
 
     def _value(self, key: object, default: Any, results: list[Any]) -> Any:
         record = results[0]

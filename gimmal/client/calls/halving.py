@@ -1,7 +1,7 @@
 """Divides a call on many keys whose values turn out to be too large for one request or reply.
 
-The client does not do that after a refusal, because it promises that such a call is atomic within a partition. This is
-for callers that do not need that, or that are inside a transaction.
+The client never divides keys with one hash tag. This is for callers that need no atomicity, or that are inside a
+transaction.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,6 +12,11 @@ from gimmal.errors import TooLarge
 from gimmal.wire import limits
 
 _T = TypeVar("_T")
+
+
+def pages_of(items: Sequence[_T], length: int) -> list[Sequence[_T]]:
+    """Return consecutive slices with `length` items; the last may have fewer."""
+    return [items[start : start + length] for start in range(0, len(items), length)]
 
 
 class Pages(Generic[_T]):
@@ -56,3 +61,8 @@ def read_all(get_many: Callable[[Sequence[_T]], dict[_T, Any]], keys: Iterable[_
     for part in in_pages(get_many, list(keys)):
         found |= part
     return found
+
+
+def delete_all(delete_many: Callable[[Sequence[_T]], int], keys: Iterable[_T]) -> int:
+    """Return how many keys a client's `delete_many` has deleted, however many of them have one hash tag."""
+    return sum(in_pages(delete_many, list(keys)))

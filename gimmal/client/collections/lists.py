@@ -45,13 +45,10 @@ def _checked_size(items: tuple[bytes, ...]) -> tuple[bytes, ...]:
 
 
 def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, xx: bool, ttl: object) -> Command:
-    """Return the write that adds items at one end."""
+    """Return the write that adds items at one end. `parts_of` checks its size."""
     stored = tuple([values.encode(item) for item in items])
-    if not 0 < len(stored) <= limits.MEMBERS_MAX:
-        advice = "; use several calls" if stored else ""
-        raise InvalidArgument(f"a push must have 1 to {limits.MEMBERS_MAX} items, not {len(stored)}{advice}")
     return lists.push_command(
-        encode_key(key), _checked_size(stored), ttl_ms=new_ttl_to_ms(ttl), is_right=is_right, must_exist=bool(xx)
+        encode_key(key), stored, ttl_ms=new_ttl_to_ms(ttl), is_right=is_right, must_exist=bool(xx)
     )
 
 

@@ -17,7 +17,7 @@ from gimmal.client.calls.numbers import integer, score
 from gimmal.client.collections.writes import encode_member, item_batches
 from gimmal.client.core.calls import Call
 from gimmal.client.values.encoding import Values, unreadable
-from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
+from gimmal.errors import Conflict, FeatureNotEnabled, GimmalError, InvalidArgument, TooLarge
 from gimmal.store import keys as kv, members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
 from gimmal.store.key_state import version_of
@@ -189,9 +189,17 @@ def decoded(values: Values, stored: Sequence[bytes]) -> list[Any]:
 
 
 def stored_values(commands: Commands, key: object, kind: int, names: Iterable[object]) -> Flow[list[bytes | None]]:
-    """Return the stored values of members; None for a missing one."""
+    """Return the stored values of members; None for a missing one. One command reads them if they fit into it."""
     data, wanted = encode_key(key), tuple(map(encode_member, names))
     found: list[bytes | None] = []
+    if 0 < len(wanted) <= limits.ATOMIC_MAX and sum(map(len, wanted)) <= limits.FIELD_AND_VALUE_BYTES_MAX:
+        command = members.GET_MEMBERS, data, kind, wanted[: limits.MEMBERS_MAX]
+        more = wanted[limits.MEMBERS_MAX :]
+        try:
+            found += yield commands.one(members.MORE_MEMBERS.added_to(command, more) if more else command)
+        except FeatureNotEnabled:  # during an upgrade, the read goes in parts, as in the previous release
+            if not more:
+                raise
     while batch := wanted[len(found) : len(found) + limits.MEMBERS_MAX]:
         found += yield commands.one((members.GET_MEMBERS, data, kind, next(item_batches(batch, limits.PAGE_BYTES_MAX))))
     return found

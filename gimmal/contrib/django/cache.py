@@ -16,7 +16,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_
 from django.core.exceptions import ImproperlyConfigured
 
 import gimmal
-from gimmal.client.calls.halving import read_all
+from gimmal.client.calls.halving import delete_all, read_all
 from gimmal.contrib.django.lock import CacheLock
 from gimmal.contrib.django.options import (
     check_options,
@@ -198,7 +198,7 @@ class GimmalCache(LenientCache, BaseCache):
     ) -> list[str]:
         """Store several values. The returned list of failed keys is empty, because a failure raises its error."""
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            self.client.delete_many([self._key(key, version) for key in data])
+            delete_all(self.client.delete_many, [self._key(key, version) for key in data])
         else:
             entries = {self._key(key, version): dump(value, self._serializer) for key, value in data.items()}
             store(self.client, entries, ttl, kept={self._key(key, version) for key in data if self._keeps(key)})
@@ -208,7 +208,7 @@ class GimmalCache(LenientCache, BaseCache):
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> int | None:
         """Delete several keys; return how many existed. Without keys it returns None, as Django requires."""
         stored_keys = [self._key(key, version) for key in keys]
-        return self.client.delete_many(stored_keys) if stored_keys else None
+        return delete_all(self.client.delete_many, stored_keys) if stored_keys else None
 
     @ignorable
     def clear(self) -> None:

@@ -7,7 +7,6 @@ a transaction it reads the items and trims the list, because its commit could no
 import time
 from collections.abc import Sequence
 from functools import partial
-from operator import itemgetter
 from typing import Any
 
 from gimmal.client.collections import lists, reads
@@ -17,7 +16,6 @@ from gimmal.client.pops import list_pops
 from gimmal.gateway.arguments import (
     WRONG_TYPE,
     at_least,
-    batches,
     end_and_count,
     integer,
     options_of,
@@ -28,6 +26,7 @@ from gimmal.gateway.arguments import (
 )
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.execution import while_connected
+from gimmal.gateway.handlers.members import in_parts
 from gimmal.gateway.known_clients import (
     NOTICES_PAUSE_WITHIN_S,
     await_end_of_pause,
@@ -115,9 +114,8 @@ async def push(
     context: CommandContext, key: bytes, element: bytes, *more: bytes, is_right: bool, xx: bool = False
 ) -> Outcome:
     """Add items at one end and return the new length."""
-    parts = batches(list(map(value_of, (element, *more))))
-    commands = [lists.push(context.values, key, items, is_right=is_right, xx=xx, ttl=None) for items in parts]
-    return Writes(commands, itemgetter(-1), is_divisible=True)
+    items = map(value_of, (element, *more))
+    return in_parts(lists.push(context.values, key, items, is_right=is_right, xx=xx, ttl=None))
 
 
 async def pop(context: CommandContext, key: bytes, count: bytes | None = None, *, is_right: bool) -> Outcome:

@@ -2,29 +2,36 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from random import SystemRandom
 
 from gimmal.client.calls.commands import encode_key
 from gimmal.client.collections import reads, writes
+from gimmal.client.collections.parts import parts_of, total_of
 from gimmal.client.collections.reads import MemberRange
-from gimmal.gateway.arguments import batches
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.outcomes import Outcome, Writes
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REPLY_BYTES_MAX, Reply, too_large
 from gimmal.store.collection import SORTED_SET
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
+from gimmal.types import Command
 from gimmal.wire import limits
+
+
+def in_parts(command: Command) -> Writes:
+    """Return the writes for one that names any number of members or items."""
+    return Writes(parts_of(command), partial(total_of, command[0]), is_divisible=True)
 
 
 def putting(key: bytes, kind: int, pairs: Sequence[tuple[bytes, bytes]], flags: int = 0) -> Writes:
     """Return the writes that give members their stored values. The reply is the number of new ones."""
-    return Writes([writes.put(key, kind, part, None, flags) for part in batches(pairs)], sum, is_divisible=True)
+    return in_parts(writes.put(key, kind, list(pairs), None, flags)) if pairs else Writes([], sum)
 
 
 def removing(key: bytes, kind: int, names: Sequence[bytes]) -> Writes:
     """Return the writes that remove members. The reply is the number of those that existed."""
-    return Writes([writes.remove(key, kind, part) for part in batches(names)], sum, is_divisible=True)
+    return in_parts(writes.remove(key, kind, names)) if names else Writes([], sum)
 
 
 async def remove(kind: int, context: CommandContext, key: bytes, member: bytes, *more: bytes) -> Outcome:

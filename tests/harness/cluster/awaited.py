@@ -15,6 +15,7 @@ from gimmal.client.calls.flows import Flow, QueueClient
 from gimmal.client.calls.numbers import Duration
 from gimmal.client.collections.shared_waits import AsyncSharedWaits
 from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.transactions.large_commits import AsyncLargeCommits
 from tests.harness.cluster import queue_world
 from tests.harness.cluster.fake_network import World
@@ -45,6 +46,9 @@ class SimulatedClient(AsyncCollections):
         self._shared_waits = AsyncSharedWaits()
 
     transact: Any = AsyncOperations.transact
+
+    def _current_core(self) -> ClientCore:
+        return self.client.core
 
     def _timeout_or_default(self, timeout: Duration | None) -> float:
         return _TIMEOUT_S

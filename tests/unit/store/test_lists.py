@@ -229,7 +229,7 @@ def test_only_a_change_gives_a_new_version(db: Direct) -> None:
     ("call", "error"),
     [
         (lambda db: db.rpush("k"), InvalidArgument),
-        (lambda db: db.rpush("k", *range(1_001)), InvalidArgument),
+        (lambda db: db.rpush("k", *range(limits.ATOMIC_MAX + 1)), InvalidArgument),
         (lambda db: db.rpush("k", bytes(8_000_000), bytes(8_000_000)), TooLarge),
         (lambda db: db.linsert("k", "AFTER", bytes(8_000_000), bytes(8_000_000)), TooLarge),
         (lambda db: db.linsert("k", "beside", 1, 2), InvalidArgument),

@@ -269,25 +269,25 @@ def test_set_many_takes_a_mapping() -> None:
 
 @pytest.mark.slow
 def test_the_keys_of_a_partition_are_divided_only_if_no_command_takes_them() -> None:
-    keys = [f"{{tag}}{i}" for i in range(OPERATIONS_MAX + 2)]
+    keys, commands = [f"key:{i}" for i in range(OPERATIONS_MAX + 2)], Commands(1, Values())
     for build in (
-        lambda some: COMMANDS.get_many(some, "any"),
-        COMMANDS.delete_many,
-        lambda some: COMMANDS.set_many(dict.fromkeys(some, 1), None),
+        lambda some: commands.get_many(some, "any"),
+        commands.delete_many,
+        lambda some: commands.set_many(dict.fromkeys(some, 1), None),
     ):
         assert len(build(keys[:-2]).parts) == 1
         assert [len(keys_of(command)) for _, command in build(keys).parts] == [OPERATIONS_MAX, 2]
 
 
-def test_set_many_is_divided_by_size_and_its_error_tells_the_parts_apart() -> None:
+def test_set_many_is_divided_by_size_between_tags_and_its_error_tells_the_parts_apart() -> None:
     large = bytes(VALUE_BYTES_MAX - 5)
-    call = COMMANDS.set_many({"{t}a": large, "{t}b": 1, "{t}c": large, "{t}d": 1}, None)
-    assert [keys_of(command) for _, command in call.parts] == [(b"{t}a", b"{t}b"), (b"{t}c", b"{t}d")]
+    call = Commands(1, Values()).set_many({"{t}a": large, "{u}c": large, "{t}b": 1, "{u}d": 1}, None)
+    assert [keys_of(command) for _, command in call.parts] == [(b"{t}a", b"{t}b"), (b"{u}c", b"{u}d")]
     call.results[0] = 2
     call.fail(1, OutOfMemory("full"))
     with pytest.raises(OutOfMemory) as raised:
         call.outcome()
-    assert (raised.value.done, list(raised.value.failed)) == (["{t}a", "{t}b"], ["{t}c", "{t}d"])
+    assert (raised.value.done, list(raised.value.failed)) == (["{t}a", "{t}b"], ["{u}c", "{u}d"])
 
 
 def test_set_many_with_an_invalid_value_sends_nothing() -> None:
@@ -394,3 +394,11 @@ def test_the_error_of_an_invalid_seed_suggests_the_correct_form(seeds: str, righ
 def test_seeds_are_text(seeds: Any) -> None:
     with pytest.raises(TypeError):
         parse_seeds(seeds)
+
+
+def test_get_many_has_the_order_of_its_keys_in_any_partitions() -> None:
+    keys = [f"user:{number * 7 % 40}" for number in range(40)]
+    call = Commands(4, Values()).get_many([*keys[:20], b"user:0", *keys[20:], "user:7"], "linearizable")
+    assert len(call.parts) == 4
+    records = [tuple(bytes(8) + b"\x01" for _ in keys_of(command)) for _, command in call.parts]
+    assert list(call.decode(records)) == [*keys[:20], b"user:0", *keys[20:]]
