@@ -47,7 +47,7 @@ class SimulatedClient(AsyncCollections):
 
     transact: Any = AsyncOperations.transact
 
-    def _current_core(self) -> ClientCore:
+    def _current_core(self, timeout: Duration | None = None) -> ClientCore:
         return self.client.core
 
     def _timeout_or_default(self, timeout: Duration | None) -> float:
