@@ -43,6 +43,7 @@ _LEFT_OUT = re.compile(
     r"|sscan_iter|subscribe|transact\w*|watch\w*|get_versioned|declare_queue)"
     r"|tx\.(publish|queue)|queue\.(start_consumer|\w*schedule\w*)"
 )
+_MAIN_OPTIONS = {"ttl", "type", "tenant"}
 _LEFT_OUT_OPTIONS = {"timeout", "consistency", "max_age", "since"}
 
 # The methods of each topic, and its keys. The first topic that matches has the method.
@@ -222,11 +223,14 @@ class _Writer:
     def __init__(self, name: str, releases: Sequence[Interface], topic: str | None = None) -> None:
         self._name, self._releases = name, releases
         self._random = random = Random(name)
-        self.topic = topic or random.choice([*_TOPICS, "list", "queue", "job"])
+        self.topic = topic or random.choice([*_TOPICS, "list", "list", "queue", "job"])
         self._kind = random.choice([*_VALUES, "Any", "Item"])
-        self._values = [value for row in random.choices(_VALUES[self._kind], k=2) for value in row]
+        self._values = [value for row in random.choices(_VALUES[self._kind], k=random.randint(1, 2)) for value in row]
         self._methods = [method for method in _methods(releases) if self._is_in_topic(method)]
-        self._methods += [method for method in self._methods if _FILLING.fullmatch(method)] * 3
+        self._methods += [method for method in self._methods if self._takes_values(method)] * 2
+        self._methods += [method for method in self._methods if _FILLING.fullmatch(method)]
+        # A comparison ends at an option with another effect, so some programs have few options.
+        self._option_share = random.choice([0.03, 0.2, 0.3])
         self._steps: list[Step] = []
         self._client = random.randrange(2)
 
@@ -234,6 +238,10 @@ class _Writer:
         if self.topic in ("hash", "set", "zset", "list") and _FOR_ANY_KEY.fullmatch(method):
             return not method.startswith("queue.") and self._random.random() < 0.3
         return _topic_of(method) == self.topic
+
+    def _takes_values(self, method: str) -> bool:
+        names = {name for one in self._releases for name, _, _ in one.signatures.get(method, ())}
+        return bool(names & {"value", "item", "items", "payload", "payloads", "mapping", "members", "message"})
 
     def program(self) -> Program:
         return Program(self._name, self._kind, self._steps)
@@ -282,7 +290,7 @@ class _Writer:
                 continue
             elif not has_default or is_usual:
                 value = self._argument(name, method, is_plain=bool(given))
-            elif given or self._random.random() > (0.5 if name in ("ttl", "type", "tenant") else 0.2):
+            elif given or self._random.random() > self._option_share * (2.5 if name in _MAIN_OPTIONS else 1):
                 continue
             else:
                 value = "None" if self._random.random() < 0.15 else self._argument(name, method)

@@ -254,7 +254,9 @@ class Requests:
             for summary in db.queues():
                 with suppress(gimmal.QueueNotFound):  # it has gone with another one
                     db.queue(summary.name).delete()
-            db.delete_many(list(db.scan()))
+            keys = list(db.scan())
+            for start in range(0, len(keys), 1_000):  # one call may not take all keys with a hash tag
+                db.delete_many(keys[start : start + 1_000])
 
 
 if __name__ == "__main__":
