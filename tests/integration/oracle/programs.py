@@ -171,7 +171,7 @@ _ENDINGS = {
     "list": ["db.lrange('list', 0, -1)"],
 }
 
-# An argument at a limit: the names of parameters, the limit, and the expression for a size. Keys count towards a size
+# An argument at a limit: the names of parameters, the limits, and the expression for a size. Keys count towards a size
 # in bytes, and so do the 5 bytes that encode the length of a value.
 _CHEAP_EDGES = [
     ("key field tenant group_key dedup_id reason", "KEY_BYTES_MAX", "'n' * <size>"),
@@ -186,14 +186,14 @@ _CHEAP_EDGES = [
 ]
 _COSTLY_EDGES = [
     ("keys", "OPERATIONS_MAX", "names('k', <size>)"),
-    ("keys", "OPERATIONS_MAX", "names('{t}k', <size>)"),
+    ("keys", "OPERATIONS_MAX ATOMIC_MAX", "names('{t}k', <size>)"),
     ("db.set_many.mapping", "OPERATIONS_MAX", "dict.fromkeys(names('k', <size>), 1)"),
-    ("db.set_many.mapping", "OPERATIONS_MAX", "dict.fromkeys(names('{t}k', <size>), 1)"),
+    ("db.set_many.mapping", "OPERATIONS_MAX ATOMIC_MAX", "dict.fromkeys(names('{t}k', <size>), 1)"),
     ("db.set_many.mapping", "SET_MANY_BYTES_MAX", "{'k1': bytes(8_000_000), 'k2': bytes(<size> - 8_000_014)}"),
     ("db.set_many.mapping", "SET_MANY_BYTES_MAX", "{'{t}k3': bytes(8_000_000), '{t}k4': bytes(<size> - 8_000_020)}"),
-    ("mapping db.zadd.mapping tx.zadd.mapping", "MEMBERS_MAX", "dict.fromkeys(names('m', <size>), 1)"),
-    ("fields members items", "MEMBERS_MAX", "*names('m', <size>)"),
-    (_LISTS_OF_MEMBERS, "MEMBERS_MAX", "names('m', <size>)"),
+    ("mapping db.zadd.mapping tx.zadd.mapping", "MEMBERS_MAX ATOMIC_MAX", "dict.fromkeys(names('m', <size>), 1)"),
+    ("fields members items", "MEMBERS_MAX ATOMIC_MAX", "*names('m', <size>)"),
+    (_LISTS_OF_MEMBERS, "MEMBERS_MAX ATOMIC_MAX", "names('m', <size>)"),
     ("payloads", "PRODUCE_MAX", "names('m', <size>)"),
     ("db.set.value tx.set.value db.hset.value db.rpush.items payload", "VALUE_BYTES_MAX", "bytes(<size> - 5)"),
     ("db.sadd.members db.hset.field", "MEMBER_BYTES_MAX", "'m' * <size>"),
@@ -307,7 +307,7 @@ class _Writer:
             case "key":
                 is_stray = self.topic != "queue" and self._random.random() < 0.03
                 key = self._random.choice(_KEYS if is_stray else _TOPICS[self.topic][1])
-                return repr(key.encode() if self._random.random() < 0.03 else key)
+                return repr(key.encode() if self._random.random() < 0.03 and not is_plain else key)
             case "delay":  # messages of two steps must not become due in the same millisecond
                 return str(self._random.choice([0, 100_000 + len(self._steps), 300_000 + len(self._steps)]))
             case "type":
@@ -348,16 +348,10 @@ def _topic_of(method: str) -> str:
     return next(topic for topic, (pattern, _) in _TOPICS.items() if re.fullmatch(pattern, method))
 
 
-def _sizes(limit: str, releases: Sequence[Interface]) -> list[int]:
-    """Return the sizes on both sides of a limit in each release.
-
-    A limit that only one release has may have taken its place, so that counts too if it is of a similar size.
-    """
-    values = {one.limits[limit] for one in releases if limit in one.limits}
-    assert values, f"no release has the limit {limit}"
-    old, new = (one.limits for one in releases)
-    others = [{**old, **new}[name] for name in old.keys() ^ new.keys() if name.endswith("_MAX")]
-    values |= {other for other in others if max(values) < other <= 20 * max(values)}
+def _sizes(limits: str, releases: Sequence[Interface]) -> list[int]:
+    """Return the sizes on both sides of the named limits, in each release that has them."""
+    values = {one.limits[limit] for one in releases for limit in limits.split() if limit in one.limits}
+    assert values, f"no release has the limit {limits}"
     return sorted({value + beyond for value in values for beyond in (0, 1)})
 
 
