@@ -10,7 +10,7 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
@@ -293,21 +293,23 @@ class ControlledCluster(ABC):
     def stop(self, name: str) -> None:
         """Stop a node with SIGTERM, and wait until it has exited.
 
+        Subscribers that are behind get 8 s for their backlog.
+
         Raises:
             NoRoute: it did not exit within 10 s and was killed. The message has the last lines of its log.
         """
         process = self._running(name)
-        process.send_signal(signal.SIGTERM)
-        self._set_paused(name, is_paused=False)
-        try:
-            process.wait(_STOP_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            self.kill(name)
-            raise NoRoute(
-                f"node {name} did not exit within {_STOP_TIMEOUT_S:g} s of SIGTERM and was killed; "
-                f"{self._shown_log(name)}"
-            ) from None
-        self._has_ended(name)
+        for share in (0.8, 0.2):  # the second signal ends the sending
+            process.send_signal(signal.SIGTERM)
+            self._set_paused(name, is_paused=False)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(share * _STOP_TIMEOUT_S)
+                self._has_ended(name)
+                return
+        self.kill(name)
+        raise NoRoute(
+            f"node {name} did not exit within {_STOP_TIMEOUT_S:g} s of SIGTERM and was killed; {self._shown_log(name)}"
+        )
 
     def kill(self, *names: str) -> None:
         """Kill nodes with SIGKILL, all at the same time. This also works for paused nodes."""

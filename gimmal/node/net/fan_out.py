@@ -11,6 +11,7 @@ from typing import Final
 
 import zmq
 
+from gimmal.node.net.accepted import traffic_of
 from gimmal.node.net.sockets import ClientSocket, SubscriberSocket
 from gimmal.node.pubsub.outboxes import WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, Delivery, Link
 from gimmal.node.pubsub.routes import Routes
@@ -41,6 +42,11 @@ class _Frame:
         self.shared: bytes | zmq.Frame = data
 
 
+def _delivered_to(link: Link) -> int:
+    traffic = traffic_of(link.descriptor)
+    return 0 if traffic is None else traffic.sent_bytes
+
+
 class FanOut:
     """The sockets for direct and for relayed links. `on_slow` is called when a link begins to miss messages."""
 
@@ -55,6 +61,7 @@ class FanOut:
         self._marks: dict[Link, deque[tuple[zmq.MessageTracker, int]]] = {}  # each with the bytes that it stands for
         self._frames: dict[tuple[int, bool], _Frame] = {}  # of this turn, by the id of the message and `is_relayed`
         self._check_at_s = 0.0
+        self._delivered_bytes: dict[Link, int] = {}  # to each link of `sends_on`, at its last progress
 
     def pause_s(self) -> float | None:
         """Return how soon `run` is needed if no message is ready; None if it is not."""
@@ -77,6 +84,25 @@ class FanOut:
             self.send(delivery)
         self._frames.clear()
         return list(dict.fromkeys(ended)) if ended else ended
+
+    def begin_last_sends(self) -> bool:
+        """Return whether messages wait for links that have not stopped. `sends_on` then waits for these."""
+        for link in (*self._marks, *self._outboxes.links_with_messages()):
+            if link.is_open and not self._outboxes.has_stopped(link):
+                self._delivered_bytes[link] = _delivered_to(link)
+        return bool(self._delivered_bytes)
+
+    def sends_on(self, now_s: float) -> bool:
+        """Do as `run`, and return whether one of those links still makes progress.
+
+        A closed connection loses what the kernel has not delivered yet, so its deliveries count as progress too.
+        """
+        self.run(now_s)
+        time_s = self._outboxes.now_s
+        for link, before_bytes in self._delivered_bytes.items():
+            if (delivered_bytes := _delivered_to(link)) > before_bytes + _MARK_BYTES:
+                self._delivered_bytes[link], link.reader.progress_at_s = delivered_bytes, time_s
+        return any(not link.reader.has_stopped(time_s) for link in self._delivered_bytes)
 
     def _check(self) -> list[Link]:
         outboxes = self._outboxes

@@ -139,6 +139,9 @@ class Outboxes:
         """Whether a blocked link has not stopped, so that `check` is needed soon."""
         return any(not link.reader.has_stopped(self.now_s) for link in self._blocked)
 
+    def links_with_messages(self) -> list[Link]:
+        return [link for link in (*self._ready, *self._blocked) if link.outbox]
+
     def has_stopped(self, link: Link) -> bool:
         """Return whether a link takes nothing any more."""
         return link.in_flight_bytes >= WINDOW_BYTES_MIN and link.reader.has_stopped(self.now_s)
