@@ -62,7 +62,7 @@ def import_(
         typer.Option(
             "--check",
             is_eager=True,  # `resolve_seeds` then opens no local store
-            help="Copy nothing from Redis: only compare its commands with the gateway's, and measure its keys.",
+            help="Copy nothing from Redis: only check its commands and settings, and measure its keys.",
         ),
     ] = False,
     accept_missing: Annotated[
@@ -150,20 +150,20 @@ def _check_redis(url: str, accept: list[str], *, share_keys: bool, as_json: bool
     from gimmal.transfer.from_redis.trial import check_redis  # noqa: PLC0415
 
     with shown_progress() as progress:
-        commands, databases = check_redis(url, progress, share_keys=share_keys, accept=accept)
+        commands, settings, databases = check_redis(url, progress, share_keys=share_keys, accept=accept)
     for one in [] if as_json else databases:
         print_text(f"database {one.database}: would import {counted(one.keys, 'key')}, and leave out {one.left_out:,}")
         print_text(
             f"  names and contents: {shown_bytes(one.size_bytes)}; largest key: {shown_bytes(one.largest_bytes)}"
         )
-    _print_summary(commands, list(map(asdict, databases)), as_json=as_json)
-    is_fit = commands.is_counted and not commands.missing and all(one.is_complete for one in databases)
-    return DONE if is_fit else FAILED
+    _print_summary(commands, list(map(asdict, databases)), as_json=as_json, settings=asdict(settings))
+    is_fit = commands.is_counted and not commands.missing and settings.is_fit
+    return DONE if is_fit and all(one.is_complete for one in databases) else FAILED
 
 
-def _print_summary(commands: "UsedCommands", databases: list[dict[str, int]], *, as_json: bool) -> None:
+def _print_summary(commands: "UsedCommands", databases: list[dict[str, int]], *, as_json: bool, **more: object) -> None:
     if as_json:
-        print_json({"databases": databases, "commands": asdict(commands)})
+        print_json({"databases": databases, "commands": asdict(commands), **more})
         return
     if not databases:
         print_text("Redis has no keys")

@@ -117,6 +117,11 @@ def options_of(url: str) -> dict[str, Any]:
         raise ConfigError("cannot use the URL of Redis: it has the form redis://HOST:PORT/DATABASE") from None
 
 
+def is_denied(reply: object) -> bool:
+    """Return whether a reply is a refusal for lack of a permission, which says nothing about what Redis has."""
+    return isinstance(reply, redis.exceptions.NoPermissionError)
+
+
 def unreadable(refusal: Exception) -> Unavailable:
     """Return the error for a request that Redis has not served."""
     return Unavailable(f"cannot read from Redis: {refusal}")

@@ -74,6 +74,11 @@ def count_field_expiry(source: Source, number: int, progress: Progress) -> int:
     """Report and return the number of hashes in a database whose fields have their own times to live."""
     if hashes := source.figure(number, *_FIELDS_WITH_EXPIRY):
         progress.print_problem(f"import: in {counted(hashes, 'key')}, fields lose their own expiry")
+    elif not source.is_listed and source.figure(number, "keys"):
+        progress.print_problem(
+            f"import: Redis does not tell whether fields of hashes in database {number} have their own expiry. "
+            "If so, they lose it"
+        )
     return hashes
 
 

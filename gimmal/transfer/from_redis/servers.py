@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from gimmal.errors import ConfigError, Unavailable
 from gimmal.transfer.from_redis.connection import address_of, options_of
-from gimmal.transfer.from_redis.source import Server
+from gimmal.transfer.from_redis.source import Keyspace, Server
 
 _TIMEOUT_S: Final = 60.0
 _SLOTS: Final = 16_384
@@ -19,15 +19,30 @@ _SILENCE_S_MAX: Final = 25
 
 
 class Source:
-    """A Redis, or the primaries of a Redis Cluster. `named` is the database in its URL, if that has one."""
+    """A Redis, or the primaries of a Redis Cluster. `named` is the database in its URL, if that has one.
+
+    Unless it `is_listed` in INFO, a database has no figure but the number of its keys.
+    """
 
     def __init__(self, servers: list[Server], named: int | None) -> None:
         self.servers = servers
         self.named = named
         self._identities = list(map(_proven_identity, servers))
-        self._keyspaces = [server.keyspace() for server in servers]
+        self._keyspaces, self.is_listed = self._read_keyspaces()
         self.numbers = sorted(set().union(*self._keyspaces)) if named is None else [named]
         """The databases to copy."""
+
+    def _read_keyspaces(self) -> tuple[list[Keyspace], bool]:
+        """Return the databases of each server, and whether INFO lists them. If it lists none, they may still exist."""
+        if any(listed := [server.keyspace() for server in self.servers]):
+            return listed, True
+        asked = [server.counted_keyspace() for server in self.servers]
+        if None in asked and self.named is None:
+            raise Unavailable(
+                "import: Redis lists no database in INFO, and SELECT and DBSIZE do not show all of them either. "
+                "Name the database in the URL, as in redis://HOST/0"
+            )
+        return [keyspace or {} for keyspace in asked], False
 
     def figure(self, number: int, *names: str) -> int:
         """Return the sum of these figures of INFO for a database."""
@@ -44,8 +59,10 @@ class Source:
     def prove_again(self) -> None:
         """Raise Unavailable unless the servers still have the data, and no further database."""
         self._prove_unchanged(self.servers)
-        numbers = {number for server in self.servers for number in server.keyspace()}
-        if self.named is None and (new := numbers.difference(self.numbers)):
+        if self.named is not None:
+            return
+        keyspaces, _ = self._read_keyspaces()
+        if new := {number for keyspace in keyspaces for number in keyspace}.difference(self.numbers):
             raise Unavailable(
                 f"import: database {min(new)} of Redis has got keys meanwhile. Stop what writes there, and import again"
             )
@@ -77,7 +94,7 @@ def opened_source(url: str) -> Iterator[Source]:
         raise ConfigError(f"cannot use an option in the URL of Redis: {error}") from None
     with ExitStack() as stack:
         servers = [stack.enter_context(closing(first))]
-        if _info_of_loaded(first).get("cluster_enabled") == "1":
+        if _is_in_cluster(first, _info_of_loaded(first)):
             places = dict.fromkeys([(host, port) for _, _, host, port in _slots(first)])
             found = [first.with_options(**{"host": host} if host else {}, port=port) for host, port in places]
             servers = [stack.enter_context(closing(server)) for server in found]
@@ -96,6 +113,12 @@ def _info_of_loaded(server: Server) -> dict[str, str]:
     return info
 
 
+def _is_in_cluster(server: Server, info: dict[str, str]) -> bool:
+    if "cluster_enabled" in info:
+        return info["cluster_enabled"] == "1"
+    return server.reply_if_served((b"CLUSTER", b"SLOTS")) is not None
+
+
 def _proven_identity(server: Server) -> dict[str, object]:
     """Raise unless a server has current data. Return what must stay the same, by the words for its change."""
     info = _info_of_loaded(server)
@@ -112,7 +135,7 @@ def _proven_identity(server: Server) -> dict[str, object]:
                 "is left, send it REPLICAOF NO ONE"
             )
         identity["has got another primary"] = info.get("master_replid")
-    if info.get("cluster_enabled") == "1":
+    if _is_in_cluster(server, info):
         identity["has seen slots move"] = _slots(server)
     return identity
 

@@ -1,22 +1,29 @@
 """Reads the keys of one Redis server, a few megabytes at a time.
 
 It only reads, and runs no script. `MEMORY USAGE` estimates which keys fit into a batch, and which are read in pages.
-If a reply turns out to be too large, the request is repeated for less.
+Where a server lacks that command, the lengths of the keys do. If a reply turns out to be too large, the request is
+repeated for less.
 """
 
+import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
 from time import time
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.errors import TooLarge
-from gimmal.transfer.from_redis.connection import REPLY_BYTES_MAX, Connection, Request, unreadable
+from gimmal.transfer.from_redis.connection import REPLY_BYTES_MAX, Connection, Request, is_denied, unreadable
 from gimmal.wire import limits
 
 _NAMES_AT_ONCE: Final = 2_000
 _BATCH_BYTES: Final = 2 * 1024 * 1024
 _PAGE_BYTES: Final = 256 * 1024
 _PAGE_MAX: Final = 1_000
+_MEMBER_BYTES: Final = 128
+"""The size that a member is taken to have if Redis does not estimate it."""
+_DATABASES_MAX: Final = 1_024
+"""A proxy may accept any SELECT."""
 _GROUPS_BYTES_MAX: Final = 4 * REPLY_BYTES_MAX
 """Redis has no pages for the consumers of a stream. This is enough for some 200,000."""
 
@@ -29,7 +36,17 @@ _WHOLE: Final[dict[bytes, Callable[[bytes], Request]]] = {
     b"list": lambda name: (b"LRANGE", name, 0, -1),
     b"stream": lambda name: (b"XINFO", b"STREAM", name, b"FULL", b"COUNT", 0),
 }
-_LENGTH: Final = {b"hash": b"HLEN", b"set": b"SCARD", b"zset": b"ZCARD", b"list": b"LLEN", b"stream": b"XLEN"}
+_LENGTH: Final = {
+    b"string": b"STRLEN",
+    b"hash": b"HLEN",
+    b"set": b"SCARD",
+    b"zset": b"ZCARD",
+    b"list": b"LLEN",
+    b"stream": b"XLEN",
+}
+
+Keyspace: TypeAlias = dict[int, dict[str, str]]
+"""The figures of each database that has keys, with the names that INFO gives them."""
 
 
 class RedisKey(NamedTuple):
@@ -59,6 +76,7 @@ class Server:
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = options
         self._connection = Connection(options)
+        self._has_memory_usage = True
         self.address = self._connection.address
 
     def with_options(self, **options: Any) -> "Server":
@@ -83,16 +101,43 @@ class Server:
     def reply(self, request: Request, *key: RedisKey) -> Any:
         return self.replies([request], key)[0]
 
-    def info(self, section: bytes) -> dict[str, str]:
-        lines = self.reply((b"INFO", section)).decode(errors="replace").splitlines()
-        return dict(line.split(":", 1) for line in lines if ":" in line)
+    def reply_if_served(self, request: Request) -> Any:
+        """Return a reply, or None for a refusal. Managed services lack many commands of operators."""
+        (reply,) = self._connection.replies([request])
+        return None if isinstance(reply, Exception) else reply
 
-    def keyspace(self) -> dict[int, dict[str, str]]:
-        """Return the figures of each database that has keys."""
+    def info(self, section: bytes) -> dict[str, str]:
+        return _fields(self.reply((b"INFO", section)))
+
+    def figures(self, section: bytes, pattern: str) -> dict[str, dict[str, str]]:
+        """Return the figures in each line of INFO whose name matches, by the group of the pattern.
+
+        A server that lacks the section may refuse it, or reply with nothing or with other sections.
+        """
         return {
-            int(name.removeprefix("db")): dict(figure.split("=") for figure in figures.split(","))
-            for name, figures in self.info(b"keyspace").items()
+            match[1]: dict(figure.split("=", 1) for figure in text.split(",") if "=" in figure)
+            for name, text in _fields(self.reply_if_served((b"INFO", section)) or b"").items()
+            if (match := re.fullmatch(pattern, name))
         }
+
+    def keyspace(self) -> Keyspace:
+        """Return the databases that INFO lists. Some servers list none, although they have keys."""
+        return {int(number): figures for number, figures in self.figures(b"keyspace", "db([0-9]+)").items()}
+
+    def counted_keyspace(self) -> Keyspace | None:
+        """Ask each database for the number of its keys. Return None if Redis does not tell that for all."""
+        found: Keyspace = {}
+        with closing(self.with_options(db=0)) as server:
+            for number in range(_DATABASES_MAX):
+                select = [(b"SELECT", number)] if number else []
+                *selected, count = server._connection.replies([*select, (b"DBSIZE",)])
+                if selected and isinstance(selected[0], Exception):
+                    return None if is_denied(selected[0]) else found
+                if not isinstance(count, int):
+                    return None
+                if count:
+                    found[number] = {"keys": str(count)}
+        return None
 
     def names(self) -> Iterator[list[bytes]]:
         """Yield the names of all keys. One can repeat if keys are removed meanwhile."""
@@ -126,22 +171,44 @@ class Server:
 
     def batches(self, names: list[bytes]) -> Iterator[list[RedisKey]]:
         """Yield those of the keys that still exist. One that has no `contents` is a batch of its own."""
-        requests = [one for name in names for one in ((b"TYPE", name), (b"PTTL", name), (b"MEMORY", b"USAGE", name))]
-        replies, now = self.replies(requests), time()
         batch, batch_bytes = list[RedisKey](), 0
-        for name, kind, ttl_ms, size_bytes in zip(names, replies[::3], replies[1::3], replies[2::3], strict=True):
-            if kind == b"none" or ttl_ms == -2 or size_bytes is None:
-                continue
-            key = RedisKey(name, kind, None if ttl_ms < 0 else now + ttl_ms / 1000, size_bytes)
-            if kind != b"string" and (kind not in _WHOLE or size_bytes > _PAGE_BYTES):
+        for key in self._described(names):
+            if key.type != b"string" and (key.type not in _WHOLE or key.size_bytes > _PAGE_BYTES):
                 yield [key]
                 continue
             batch.append(key)
-            if (batch_bytes := batch_bytes + size_bytes) >= _BATCH_BYTES:
+            if (batch_bytes := batch_bytes + key.size_bytes) >= _BATCH_BYTES:
                 yield from self._in_parts(batch)
                 batch, batch_bytes = [], 0
         if batch:
             yield from self._in_parts(batch)
+
+    def _described(self, names: list[bytes]) -> list[RedisKey]:
+        """Return those of the keys that still exist, without their contents."""
+        replies, now = self.replies([(command, name) for name in names for command in (b"TYPE", b"PTTL")]), time()
+        keys = [
+            RedisKey(name, kind, None if ttl_ms < 0 else now + ttl_ms / 1000, size_bytes)
+            for name, kind, ttl_ms, size_bytes in zip(
+                names, replies[::2], replies[1::2], self._memory_usages(names), strict=True
+            )
+            if kind != b"none" and ttl_ms != -2
+        ]
+        if unknown := [key for key in keys if not key.size_bytes and key.type in _LENGTH]:
+            lengths = self.replies([(_LENGTH[key.type], key.name) for key in unknown], unknown)
+            sizes = {
+                key.name: _MEMBER_BYTES + (length or 0) * (1 if key.type == b"string" else _MEMBER_BYTES)
+                for key, length in zip(unknown, lengths, strict=True)
+            }
+            return [key._replace(size_bytes=sizes.get(key.name, key.size_bytes)) for key in keys]
+        return keys
+
+    def _memory_usages(self, names: list[bytes]) -> list[int]:
+        """Return Redis's estimate for each key, or 0 if it gives none."""
+        if not self._has_memory_usage:
+            return [0] * len(names)
+        replies = self._connection.replies([(b"MEMORY", b"USAGE", name) for name in names])
+        self._has_memory_usage = not any(isinstance(reply, Exception) for reply in replies)
+        return [reply if isinstance(reply, int) else 0 for reply in replies]
 
     def _in_parts(self, keys: list[RedisKey]) -> Iterator[list[RedisKey]]:
         """Yield the keys with their contents, in as many parts as their true sizes need."""
@@ -234,6 +301,10 @@ def lacking(servers: Sequence[Server], names: list[bytes]) -> list[bytes]:
         if True not in replies:
             found.append(name)
     return found
+
+
+def _fields(info: bytes) -> dict[str, str]:
+    return dict(line.split(":", 1) for line in info.decode(errors="replace").splitlines() if ":" in line)
 
 
 def _bytes_max(count: int, expected_bytes: int) -> int:

@@ -12,6 +12,7 @@ from gimmal.transfer.from_redis.copying import check_databases, count_field_expi
 from gimmal.transfer.from_redis.servers import opened_source
 from gimmal.transfer.from_redis.source import RedisKey, Server
 from gimmal.transfer.from_redis.used_commands import UsedCommands, check_commands
+from gimmal.transfer.from_redis.used_settings import UsedSettings, check_settings
 
 _NO_CLIENT: Final[Any] = None
 """A database names its keys without one."""
@@ -35,11 +36,12 @@ class Measured:
 
 def check_redis(
     url: str, progress: Progress, *, share_keys: bool, accept: Collection[str]
-) -> tuple[UsedCommands, list[Measured]]:
-    """Check the commands, and measure the database that the URL names, or else all that have keys."""
+) -> tuple[UsedCommands, UsedSettings, list[Measured]]:
+    """Check commands and settings, and measure the database that the URL names, or else all that have keys."""
     with opened_source(url) as source:
         check_databases(source.numbers, share_keys=share_keys)
         commands, results = check_commands(source.servers, accept, progress), []
+        settings = check_settings(source.servers, accept, progress)
         for number in source.numbers:
             result = Measured(number, without_field_expiry=count_field_expiry(source, number, progress))
             # The layout with the longest prefix, so that a name which fits here fits in any.
@@ -53,7 +55,7 @@ def check_redis(
                             _measure(server, names, found, result, progress)
                         progress.update(done := result.keys + result.left_out, done / total)
             results.append(result)
-        return commands, results
+        return commands, settings, results
 
 
 def _measure(server: Server, names: Database, found: RedisKey, result: Measured, progress: Progress) -> None:

@@ -38,11 +38,11 @@ class UsedCommands:
 
 def check_commands(servers: list[Server], accept: Collection[str], progress: Progress) -> UsedCommands:
     """Return what the gateway lacks, and report it. `accept` has names in any case, with or without a subcommand."""
-    calls = sum(map(_calls, servers), Counter[str]())
+    calls = sum(map(calls_of, servers), Counter[str]())
     infos = [server.info(b"default") for server in servers]
     known = {name.decode() for name in (*COMMANDS, *BLOCK_COMMANDS)}
     known |= {name.split()[0] for name in known}  # before version 7, Redis counts no subcommands
-    accepted = {" ".join(name.upper().replace("|", " ").split()) for name in accept}
+    accepted = normalized(accept)
     uptime_s = min([int(info.get("uptime_in_seconds", 0)) for info in infos])
     used = UsedCommands({}, {}, {}, bool(calls), uptime_s)
     for name in sorted(calls.keys() - known):
@@ -68,15 +68,19 @@ def check_commands(servers: list[Server], accept: Collection[str], progress: Pro
     return used
 
 
+def normalized(names: Collection[str]) -> set[str]:
+    """Return the names of `--accept-missing` as the reports spell them."""
+    return {" ".join(name.upper().replace("|", " ").split()) for name in names}
+
+
 def _is_among(name: str, names: Collection[str]) -> bool:
     return name in names or name.split(maxsplit=1)[0] in names
 
 
-def _calls(server: Server) -> Counter[str]:
+def calls_of(server: Server) -> Counter[str]:
     """Return how often each command has succeeded. Clients also try some, and do without them if they fail."""
     calls = Counter[str]()
-    for name, text in server.info(b"commandstats").items():
-        figures = dict(figure.split("=") for figure in text.split(","))
+    for name, figures in server.figures(b"commandstats", "cmdstat_(.+)").items():
         succeeded = int(figures["calls"]) - int(figures.get("failed_calls", 0))
-        calls[name.removeprefix("cmdstat_").replace("|", " ").upper()] = succeeded
+        calls[name.replace("|", " ").upper()] = succeeded
     return +calls

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import subprocess
 import tracemalloc
 
@@ -11,7 +12,7 @@ import redis
 from gimmal import cli
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
-from gimmal.transfer.from_redis import copying, servers, source
+from gimmal.transfer.from_redis import connection, copying, servers, source
 from gimmal.transfer.loader import Loader
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.redis_process import NEEDS_REDIS, NEEDS_VALKEY, is_listening, redis_server
@@ -364,6 +365,89 @@ def test_a_command_that_the_gateway_lacks_fails_unless_it_is_accepted(old, clien
     assert run(url, *options, "--accept-missing", errors.split("'")[-2])[0] == 0
 
 
+def hide_in_info(monkeypatch, pattern):
+    """Imitate a server whose INFO lacks some lines."""
+    exchange = connection.Connection._exchange
+
+    def without_lines(self, requests):
+        replies = exchange(self, requests)
+        return [re.sub(pattern, b"", replies[0])] if requests[0][0] == b"INFO" else replies
+
+    monkeypatch.setattr(connection.Connection, "_exchange", without_lines)
+
+
+def test_databases_that_info_does_not_list_are_found_or_have_to_be_named(old, client, port, run, monkeypatch):
+    url = f"redis://127.0.0.1:{old.port}"
+    hide_in_info(monkeypatch, rb"db\d+:.*")
+    assert run(url)[1]["databases"] == []
+    old.set("a", 1)
+    old.copy("a", "b", destination_db=15)
+    status, result, errors = run(url)
+    assert (status, [one["database"] for one in result["databases"]]) == (0, [0, 15])
+    assert "does not tell whether fields of hashes" in errors
+    with connect(port, db=15) as last:
+        assert (client.get("a"), last.get("b")) == (b"1", b"1")
+    with monkeypatch.context() as patch:
+        before_the_comparison(patch, lambda: old.copy("a", "a", destination_db=4))
+        assert "database 4" in run(url)[1]["message"]
+    for denied in ("-select", "+select -dbsize"):
+        old.execute_command(f"ACL SETUSER default {denied}")
+        status, result, _ = run(url)
+        assert (status, "redis://HOST/0" in result["message"]) == (1, True)
+        status, result, _ = run(url + "/0")
+        assert (status, result["databases"][0]["imported"]) == (0, 1)
+
+
+def test_a_cluster_that_info_does_not_show_is_read_whole(client, run, tmp_path, monkeypatch):
+    with redis_cluster(tmp_path) as nodes:
+        nodes[0].set("b", 1)
+        nodes[1].set("a", 2)
+        hide_in_info(monkeypatch, rb"(db\d+|cluster_enabled):.*")
+        assert run(f"127.0.0.1:{nodes[0].port}")[0] == 0
+    assert client.mget("b", "a") == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("size", [5, 2_100])
+def test_a_redis_without_memory_and_config_is_imported(client, run, size):
+    with redis_server(options="--rename-command MEMORY m --rename-command CONFIG c") as port, connect(port) as old:
+        fill(old, size)
+        assert run(f"127.0.0.1:{port}", "--check")[0] == 0
+        status, _, errors = run(f"127.0.0.1:{port}")
+        assert (status, errors) == (0, "")
+        assert ("cmdstat_hgetall" in old.info("commandstats")) == (size == 5), "a large key is read in pages"
+        assert contents(client) == contents(old)
+
+
+def test_a_check_names_keyspace_events_that_a_client_may_get(old, run):
+    def check(*options):
+        status, result, errors = run(f"127.0.0.1:{old.port}", "--check", *options)
+        assert ("--accept-missing KEYSPACE-EVENTS" in errors) == bool(status)
+        return status, result["settings"]["keyspace_events"]
+
+    old.config_set("notify-keyspace-events", "Ex")
+    assert check() == (0, False)
+    with old.pubsub() as events:
+        events.psubscribe("__keyevent@*__:expired")
+        assert events.get_message(timeout=60)
+    assert check() == (1, True)
+    assert check("--accept-missing=keyspace-events") == (0, True)
+    old.config_set("notify-keyspace-events", "")
+    assert check() == (0, False)
+    old.execute_command("ACL SETUSER default -config")
+    assert check() == (1, None)
+    assert run(f"127.0.0.1:{old.port}")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("limit", "policy", "evicts"),
+    [("1gb", "volatile-lru", True), ("1gb", "noeviction", False), (0, "allkeys-lru", False)],
+)
+def test_a_check_names_eviction(old, run, limit, policy, evicts):
+    old.config_set("maxmemory", limit, "maxmemory-policy", policy)
+    status, result, errors = run(f"127.0.0.1:{old.port}", "--check")
+    assert (status, result["settings"]["eviction"], policy in errors) == (0, evicts, evicts)
+
+
 def test_a_check_measures_the_keys_without_a_cluster(old, capsys, tmp_path):
     old.mset({"text": bytes(100_000), "huge": bytes(9 * 2**20)})
     old.rpush("list", *[bytes(1_000)] * 1_000)
@@ -379,9 +463,13 @@ def test_a_check_measures_the_keys_without_a_cluster(old, capsys, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-@pytest.mark.parametrize("kind", ["hashes", "hash", "list", "stream", "unfit"])
-def test_memory_is_bounded_although_redis_underestimates_the_keys(old, run, kind):
+@pytest.mark.parametrize(
+    ("kind", "rule"),
+    [*[(kind, "+memory") for kind in ("hashes", "hash", "list", "stream", "unfit")], ("hashes", "-memory")],
+)
+def test_memory_is_bounded_although_redis_underestimates_the_keys(old, run, kind, rule):
     """Redis samples the first members, or measures them compressed. Each case has 120 MB."""
+    old.execute_command(f"ACL SETUSER default {rule}")
     old.config_set("list-compress-depth", 1)
     if kind == "hash":  # in this encoding, the smallest page is the whole key
         old.config_set("hash-max-listpack-value", 2**23)
