@@ -51,6 +51,11 @@ def mark_in(statuses: Statuses) -> RestoreMark:
     return RestoreMark(newest.get("restore_number", 0), is_unfinished=bool(newest.get("restoring")))
 
 
+def is_closed(statuses: Statuses) -> bool | None:
+    """Return whether a restore keeps clients out. None if no node has a lease: the meta group may know better then."""
+    return mark_in(statuses).is_unfinished if any(status["has_lease"] for status in statuses.values()) else None
+
+
 def close_cluster(client: Client, cluster: bytes, seen: RestoreMark, timeout: float) -> int:
     """Begin a restore, and return its number.
 
@@ -96,5 +101,5 @@ def _decide(client: Client, cluster: bytes, command: Command, timeout: float) ->
             problem = reply.text
         if time.monotonic() >= give_up_at:
             text = f"restore: no decision of the meta group within {timeout:g} s: {problem}"
-            raise OperationTimeout(f"{text}. gimmal status shows whether clients are kept out", maybe_applied=True)
+            raise OperationTimeout(text, maybe_applied=True)
         time.sleep(STANDARD_RETRY_S)

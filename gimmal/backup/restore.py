@@ -91,14 +91,12 @@ _SHARE_AT_ONCE: Final = 0.05
 
 _POLL_EVERY_S: Final = 0.05
 
-_STAYS_CLOSED: Final = (
-    "The restore is incomplete, and keeps clients out. Remove the cause and repeat it, or let them in with "
-    "gimmal restore --abort"
-)
-
 
 class RestoreIncomplete(GimmalError):
-    """A restore has failed, and has left the cluster closed to clients, with a part of the backup or none."""
+    """A restore has failed in a closed cluster, which may have a part of the backup or none.
+
+    Only the mark tells whether the cluster is still closed: another command may have opened it since.
+    """
 
 
 class Loaded(NamedTuple):
@@ -170,7 +168,7 @@ def load_backup(
         FeatureNotEnabled: the backup needs a higher feature level than the cluster has.
         OutOfMemory, OutOfDisk: the backup does not fit.
         CommandError: the cluster is not empty, or another restore was faster.
-        RestoreIncomplete: the cluster stays closed. After all other errors its data is unchanged.
+        RestoreIncomplete: this restore has not opened the cluster. After all other errors its data is unchanged.
     """
     low_level, backup = LowLevelClient(client), inspection.backup
     before = statuses_of(client, timeout)
@@ -235,7 +233,7 @@ def _leaving_closed(*, is_closed: bool = True) -> Iterator[None]:
     except GimmalError as error:
         if not is_closed:
             raise
-        raise RestoreIncomplete(f"{error}. {_STAYS_CLOSED}") from error
+        raise RestoreIncomplete(str(error)) from error
 
 
 def _table_of(core: ClientCore) -> Table:

@@ -1,6 +1,7 @@
 """No client sees a real cluster while it is being restored."""
 
 import shutil
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 import gimmal
+from gimmal import cli
 from gimmal.admin.init import init_cluster
 from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.backup import restore
@@ -181,6 +183,51 @@ def test_of_two_restores_the_later_one_wins(file: Path) -> None:
             restore_backup(first, file, PATIENCE_S)
         assert_kept_out(first.get, "invoice")
         assert abort_restore(first, PATIENCE_S)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_restore_says_whether_clients_are_kept_out(
+    file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, number: signal.Signals
+) -> None:
+    def send(*_: object) -> None:
+        assert signal.getsignal(number) is not signal.SIG_DFL
+        if signal.getsignal(number) is signal.SIG_IGN:  # as SIGINT is in a background job
+            interrupt()
+        signal.raise_signal(number)
+
+    def last_words() -> str:
+        try:
+            status = cli.main(["restore", str(file), "--seeds", cluster.seeds])
+        except SystemExit as ending:
+            status = ending.code
+        assert status == 128 + number
+        return capsys.readouterr().err.splitlines()[-1]
+
+    with LocalCluster(1, partitions=4) as cluster, monkeypatch.context() as patch:
+        patch.setattr(restore, "close_cluster", send)
+        assert last_words().endswith("No restore keeps clients out")
+        patch.undo()
+        with after_the_load(send):
+            assert last_words().endswith("gimmal restore --abort")
+
+
+def test_the_error_of_a_restore_ends_with_the_state_of_the_cluster(
+    file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def error_of(path: Path, *options: str) -> tuple[str, str]:
+        status, result = Shell(capsys).json("restore", str(path), "--replace", "--seeds", cluster.seeds, *options)
+        assert status == 1
+        return result["error"], result["message"].rpartition(". ")[2]
+
+    (tmp_path / "cut").write_bytes(file.read_bytes()[:-1])
+    with LocalCluster(1, partitions=4) as cluster, cluster.connect() as other:
+        with after_the_load(lambda: restore_backup(other, file, PATIENCE_S)):
+            assert error_of(file) == ("RestoreIncomplete", "No restore keeps clients out")
+        restore_halfway(other, file)
+        name, words = error_of(tmp_path / "cut")
+        assert (name, words.endswith("gimmal restore --abort")) == ("BackupError", True)
+        cluster.kill("n1")
+        assert "has not told" in error_of(tmp_path / "cut", "--timeout=0.2")[1]
 
 
 def test_a_write_just_before_the_restore_is_kept_and_clients_are_let_in_again(
