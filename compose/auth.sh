@@ -18,15 +18,15 @@ check_project() {
     # docker-compose 1.29 has the name in no variable, but the path of a volume has it.
     project=$(sed -n 's|.*/\([^/ ]*\)_init/_data /init .*|\1|p' /proc/self/mountinfo)
     [ -n "$project" ] || return 0
-    [ -e projects ] && known=$(tr -d '\r' <projects) || known=gimmal # keys of 0.9.0, or from elsewhere
+    [ -e projects ] && known=$(tr -d '\r' <projects) || known= # keys of 0.9.0, or from elsewhere
     if [ -e nodes/cluster.key ] && [ ! -e /init/done ] && ! echo "$known" | grep -qxF "$project"; then
         cat >&2 <<END
-No cluster was started. The project is now called "$project", so it has new, empty volumes, but its key files belong to:
-$known
-To use the existing data, pass --project-name, or set COMPOSE_PROJECT_NAME. A file for --env-file replaces .env, so it
-needs that line too.
-For a second cluster, set another CLUSTER_SECRETS_DIR. To share the key files, add the line $project to the file
-"projects" in their directory.
+No cluster was started. The project "$project" has not created one, but key files exist. They belong to:
+${known:-an unknown project. "docker volume ls" shows each project that has data, as PROJECT_node1}
+To use the existing data, pass that name with --project-name, or set it as COMPOSE_PROJECT_NAME. A file for --env-file
+replaces .env, so it needs that line too.
+For a second cluster, set another CLUSTER_SECRETS_DIR. If these key files are meant for "$project", add that name as a
+line to the file "projects" in their directory. With empty volumes, that creates an empty cluster.
 END
         exit 1
     fi

@@ -81,7 +81,8 @@ def test_only_a_check_that_restarts_no_container_needs_a_majority() -> None:
         ("gimmal", {"nodes/cluster.key": "", "projects": "gimmal-2\n"}, None),
         ("b", {"nodes/cluster.key": "", "projects": "a", "init/done": ""}, "a\nb\n"),
         # 0.9.0 has kept no list.
-        ("gimmal", {"nodes/cluster.key": ""}, "gimmal\n"),
+        ("gimmal", {"nodes/cluster.key": ""}, None),
+        ("gimmal", {"nodes/cluster.key": "", "init/done": ""}, "gimmal\n"),
         ("compose", {"nodes/cluster.key": "", "init/done": ""}, "compose\n"),
         ("compose", {"nodes/cluster.key": ""}, None),
     ],
