@@ -81,7 +81,8 @@ into Kubernetes, and call each rendering an installation. A list has a kind even
 
 {{/* The commands with which a person creates the cluster. */}}
 {{- define "gimmal.initCommands" -}}
-kubectl wait --namespace {{ .Release.Namespace }} pod {{ .Release.Name }}-0 --for create --for jsonpath=.status.phase=Running --timeout 5m
+kubectl wait --namespace {{ .Release.Namespace }} pod {{ .Release.Name }}-0 --for create --timeout 5m
+kubectl wait --namespace {{ .Release.Namespace }} pod {{ .Release.Name }}-0 --for jsonpath=.status.phase=Running --timeout 5m
 kubectl exec --namespace {{ .Release.Namespace }} {{ .Release.Name }}-0 -- gimmal init --timeout 300
 {{- end }}
 
