@@ -204,6 +204,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server
       - run: .ci/versions ${{ matrix.dependencies }}
 
   # cibuildwheel compiles in the manylinux images, so its wheels also run with an older glibc than that of the runner.
