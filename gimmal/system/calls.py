@@ -13,6 +13,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, cast
 
@@ -65,6 +66,10 @@ _NOT_SUPPORTED: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
 _REFUSED: Final = (*_NOT_SUPPORTED, errno.ENOSYS, errno.EPERM, errno.EACCES)
 """The errors with which a sandbox refuses a call."""
 
+_PIECE_BYTES: Final = 64 * 1024
+"""A file is allocated in pieces, because btrfs frees the space of one only when all of it is cut off."""
+
+_BLOCK_BYTES: Final = 512
 _NO_DESCRIPTOR: Final = 2**31 - 1
 _MFD_CLOEXEC: Final = 1
 _MFD_ALLOW_SEALING: Final = 2
@@ -147,16 +152,57 @@ def sync_path(path: Path) -> None:
 
 
 def allocate(descriptor: int, size_bytes: int) -> None:
-    """Extend a file to a size, and let it occupy that much of the disk."""
-    if IS_LINUX:
-        try:
-            start = min(os.fstat(descriptor).st_size, size_bytes - 1)  # an emulation would read all earlier blocks
-            os.posix_fallocate(descriptor, start, size_bytes - start)
-        except OSError as error:
-            if error.errno not in _REFUSED:
-                raise
-    while (position := os.fstat(descriptor).st_size) < size_bytes:
-        os.pwrite(descriptor, os.urandom(size_bytes - position), position)  # a file system may compress zeros
+    """Extend a file to a size, and let it occupy that much of the disk. After an error, its size is undefined."""
+    position, may_reserve = os.fstat(descriptor).st_size, IS_LINUX
+    while position < size_bytes:
+        piece_bytes = min(_PIECE_BYTES, size_bytes - position)
+        if may_reserve := may_reserve and _reserve(descriptor, position, piece_bytes):
+            position += piece_bytes
+        else:
+            position += os.pwrite(descriptor, os.urandom(piece_bytes), position)  # a file system may compress zeros
+
+
+def _reserve(descriptor: int, start: int, size_bytes: int) -> bool:
+    """Extend a file without a write. Return whether it occupies its space: ZFS only makes the file longer."""
+    try:
+        os.posix_fallocate(descriptor, start, size_bytes)
+    except OSError as error:
+        if error.errno not in _REFUSED:
+            raise
+        return False
+    return bool(os.fstat(descriptor).st_blocks * _BLOCK_BYTES >= start + size_bytes)
+
+
+def is_sparse(descriptor: int) -> bool:
+    """Return whether a file occupies less of the disk than its size. This moves its position."""
+    file = os.fstat(descriptor)
+    if file.st_blocks * _BLOCK_BYTES >= file.st_size:
+        return False
+    with suppress(OSError):  # ZFS counts the blocks of a write only seconds later
+        return bool(os.lseek(descriptor, 0, os.SEEK_HOLE) < file.st_size)
+    return True
+
+
+def device_of(directory: Path) -> int:
+    """Return the device number of the file system of a directory. Unlike `st_dev`, all subvolumes of a btrfs share it.
+
+    Raises:
+        OSError: the directory cannot be opened.
+    """
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        device: int = os.fstat(descriptor).st_dev
+        with suppress(OSError):
+            if IS_LINUX and not os.major(device):  # otherwise it is that of a real device
+                fields = Path(f"/proc/self/fdinfo/{descriptor}").read_bytes().split()
+                mount = dict(pairwise(fields)).get(b"mnt_id:")
+                for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
+                    number, _, major_and_minor, _ = line.split(b" ", 3)
+                    if number == mount:
+                        return int(os.makedev(*map(int, major_and_minor.split(b":"))))
+        return device
+    finally:
+        os.close(descriptor)
 
 
 def bypass_cache(descriptor: int) -> bool:

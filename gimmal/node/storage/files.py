@@ -26,7 +26,7 @@ from typing import IO, ClassVar, Final, Protocol, TypeVar
 from gimmal.errors import GimmalError, with_advice
 from gimmal.node.storage import trash
 from gimmal.system import posix
-from gimmal.system.calls import allocate, read_boot_id, sync_data, sync_file, sync_path
+from gimmal.system.calls import allocate, device_of, is_sparse, read_boot_id, sync_data, sync_file, sync_path
 from gimmal.wire.segments import Content, Tail
 
 logger = logging.getLogger("gimmal.node")
@@ -114,6 +114,8 @@ class DiskReserve:
         self._user = user
         self._consequence = consequence
         self._file = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
+        if is_sparse(self._file):  # as a copy may be, and on ZFS that of an earlier release
+            os.ftruncate(self._file, 0)
         self._size_bytes = os.fstat(self._file).st_size
         self._resizing = Lock()  # the thread of the log borrows from the reserve of the journal
         self.fill()
@@ -293,6 +295,7 @@ class LogFiles(DurableFiles):
         self, data_dir: Path, is_in_place: Callable[[], bool] = lambda: True, journal_reserve: DiskReserve | None = None
     ) -> None:
         self.claimed_bytes = 0
+        self._occupied_bytes = 0  # less than that if files may not be so large
         self._claim: IO[bytes] | None = None  # without a name, so that its space is free when the process ends
         self._journal_reserve = journal_reserve
         self.directory = data_dir / _FOLDER
@@ -488,8 +491,9 @@ class LogFiles(DurableFiles):
                 size_bytes = 0
             self.claimed_bytes = size_bytes
             if self._claim is not None and size_bytes:
-                self._claim.truncate(min(size_bytes, os.fstat(self._claim.fileno()).st_size))
+                self._occupied_bytes = self._claim.truncate(min(size_bytes, os.fstat(self._claim.fileno()).st_size))
             elif self._claim is not None:
+                self._occupied_bytes = 0
                 self._claim.close()
                 self._claim = None
 
@@ -666,14 +670,14 @@ class LogFiles(DurableFiles):
             disk = posix.os.statvfs(self.directory.parent)
         was_full, self._was_full = self._was_full, False
         free_bytes = 0 if was_full else disk.f_bavail * disk.f_frsize  # the system does not subtract a quota
-        return free_bytes + self.claimed_bytes, disk.f_blocks * disk.f_frsize
+        return free_bytes + self._occupied_bytes, disk.f_blocks * disk.f_frsize
 
     def disk_id(self) -> str:
         """Return a text that is equal for the nodes on one file system, also in containers; empty if it is unknown."""
         with contextlib.suppress(OSError):
             if boot_id := _boot_id():
                 # Directories with quotas of their own differ in their size.
-                disk = boot_id, self.directory.parent.stat().st_dev, posix.os.statvfs(self.directory.parent).f_blocks
+                disk = boot_id, device_of(self.directory.parent), posix.os.statvfs(self.directory.parent).f_blocks
                 return hashlib.sha256(repr(disk).encode()).hexdigest()[:16]
         return ""
 

@@ -3,13 +3,14 @@
 import errno
 import os
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from gimmal.node.storage.files import PART_BYTES, RESERVE_BYTES, DiskFull, LogFiles
+from gimmal.node.storage.files import PART_BYTES, RESERVE_BYTES, DiskFull, DiskReserve, LogFiles
 from gimmal.node.storage.journal import JournalError, JournalFile
 from gimmal.system import calls
 
@@ -101,12 +102,51 @@ def test_a_node_starts_on_a_full_disk(
     journal.close()
 
 
-@pytest.mark.parametrize("has_fallocate", [True, False])
+def allocate_as_zfs(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(os, "posix_fallocate", lambda file, start, size: os.ftruncate(file, start + size), raising=False)
+
+
+def test_a_sparse_reserve_is_filled_or_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    allocate_as_zfs(monkeypatch)
+    disk, file = FullDisk(tmp_path, monkeypatch), tmp_path / "reserve"
+    for size_bytes in (0, RESERVE_BYTES):
+        disk.free_bytes = 4 * size_bytes
+        with file.open("wb") as sparse:
+            sparse.truncate(RESERVE_BYTES)
+        with closing(DiskReserve(file, user="the log", consequence="writes wait")) as reserve:
+            assert file.stat().st_blocks * 512 >= reserve.size_bytes == size_bytes
+
+
+def test_a_written_file_is_not_sparse_before_its_blocks_are_counted(tmp_path: Path) -> None:
+    (tmp_path / "reserve").write_bytes(os.urandom(PART_BYTES))
+    status = SimpleNamespace(st_size=PART_BYTES, st_blocks=1)
+    with (tmp_path / "reserve").open("rb") as file, mock.patch.object(os, "fstat", return_value=status):
+        assert not calls.is_sparse(file.fileno())
+
+
+def test_a_claim_beyond_the_limit_for_a_file_counts_only_what_it_occupies(tmp_path: Path) -> None:
+    def allocate_one_part(descriptor: int, _: int) -> None:
+        calls.allocate(descriptor, PART_BYTES)
+        raise OSError(errno.EFBIG, "File too large")
+
+    files, disk = LogFiles(tmp_path), SimpleNamespace(f_bavail=100, f_blocks=200, f_frsize=PART_BYTES)
+    with (
+        mock.patch("gimmal.node.storage.files.allocate", allocate_one_part),
+        mock.patch.object(os, "statvfs", return_value=disk),
+    ):
+        for size_bytes, parts in ((8 * PART_BYTES, 101), (0, 100)):
+            files.claim(size_bytes)
+            assert files.space()[0] == parts * PART_BYTES
+
+
+@pytest.mark.parametrize("fallocate", ["real", "missing", "sparse"])
 def test_a_claim_occupies_space_and_leaves_no_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_fallocate: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fallocate: str
 ) -> None:
-    if not has_fallocate:
+    if fallocate == "missing":
         monkeypatch.setattr(calls, "IS_LINUX", False)
+    elif fallocate == "sparse":
+        allocate_as_zfs(monkeypatch)
     files = LogFiles(tmp_path)
     for size_bytes in (4 * PART_BYTES, 8 * PART_BYTES, 2 * PART_BYTES):
         files.claim(size_bytes)
