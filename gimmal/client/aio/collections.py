@@ -11,12 +11,13 @@ from gimmal.client.calls.numbers import Duration
 from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.follow import Follower, LogEntry
 from gimmal.client.collections.lists import End, Side
-from gimmal.client.collections.parts import atomic_parts_of, write_together
+from gimmal.client.collections.parts import atomic_parts_of
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.collections.searches import Search
 from gimmal.client.collections.shared_waits import AsyncSharedWaits
 from gimmal.client.pops import list_pops
 from gimmal.client.pops.score_pops import zpop
+from gimmal.client.transactions.large_writes import write_together
 from gimmal.client.values.typed import ANY, Default, TypeForm, Value
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command

@@ -3,24 +3,17 @@
 The client, its transactions and the gateway all send such writes through `parts_of`, which also checks their size.
 """
 
-import os
-from functools import partial
 from typing import Final
 
-from gimmal.client.calls.commands import Commands
-from gimmal.client.calls.flows import Flow
 from gimmal.client.calls.halving import pages_of
-from gimmal.client.transactions.commit import commit_with_results
-from gimmal.errors import GimmalError, InvalidArgument, TooLarge, WrongType
+from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.store.lists import PUSH
 from gimmal.store.logs import APPEND
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, pairs_fit
-from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, step_bytes
-from gimmal.wire.quoting import quoted, with_key
 
 DIVISIBLE: Final = frozenset([PUT_MEMBERS, REMOVE_MEMBERS, PUSH, APPEND])
 
@@ -67,16 +60,6 @@ def atomic_parts_of(command: Command) -> list[Command]:
         if (size_bytes := sum(map(step_bytes, [*parts, (REPORT, command[1])]))) > limits.TRANSACTION_BYTES_MAX:
             raise _too_large(size_bytes)
     return parts
-
-
-def write_together(commands: Commands, parts: list[Command]) -> Flow[int]:
-    """Apply the parts of a write atomically, and return the result of the whole."""
-    code, key, *_ = parts[0]
-    results = yield from commit_with_results(list(map(commands.part, parts)), partial(os.urandom, ID_BYTES))
-    if isinstance(refusal := results[0], GimmalError):  # what refuses the first part refuses them all
-        reason = "it holds another kind of value" if isinstance(refusal, WrongType) else "the offset would leave a gap"
-        raise with_key(type(refusal)(f"cannot write to key {quoted(key)}: {reason}"), key)
-    return total_of(code, results)
 
 
 def total_of(code: int, results: list[int]) -> int:

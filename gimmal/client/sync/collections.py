@@ -10,7 +10,7 @@ from gimmal.client.calls.numbers import Duration
 from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.follow import Follower, LogEntry
 from gimmal.client.collections.lists import End, Side
-from gimmal.client.collections.parts import atomic_parts_of, write_together
+from gimmal.client.collections.parts import atomic_parts_of
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.collections.searches import Search
 from gimmal.client.collections.shared_waits import SharedWaits
@@ -18,6 +18,7 @@ from gimmal.client.pops import list_pops
 from gimmal.client.pops.score_pops import zpop
 from gimmal.client.sync.keys import Keys
 from gimmal.client.sync.pages import Page, Pages
+from gimmal.client.transactions.large_writes import write_together
 from gimmal.client.values.typed import ANY, Default, TypeForm, Value
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
