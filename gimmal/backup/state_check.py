@@ -8,6 +8,7 @@ only counts. A state announces its keys and queue shards, the members of each co
 from dataclasses import dataclass, field
 
 from gimmal.store import snapshot
+from gimmal.store.collection import kind_in
 from gimmal.store.queues import snapshot as queue_snapshot
 from gimmal.store.queues.shard_keys import queue_of
 from gimmal.wire.messages import Wire
@@ -32,6 +33,7 @@ class StateCheck:
         self._shards = 0  # those that have ended
         self._shard_position: int | None = None  # of the first item of the shard that has not ended
         self._missing_members = 0  # of the last collection
+        self._missing_collections = 0  # the record of a key says if it has one
 
     def take(self, chunk: Wire) -> None:
         """Check the next chunk. Raises ValueError or TypeError if it is malformed, or does not continue the state."""
@@ -52,9 +54,14 @@ class StateCheck:
                 _removals, _deleted_last, keys, _sessions, shards = fields
                 self._announced = keys, shards
             case snapshot.RECORD | snapshot.CACHE_RECORD:
+                _key, record, _expires_at_ms = fields
                 self.counts.keys += 1
+                self._missing_collections += 1 if kind_in(record) else 0
             case snapshot.COLLECTION:
                 _key, _kind, self._missing_members, _checksum = fields
+                self._missing_collections -= 1
+            case snapshot.PACKED:
+                self._missing_collections -= 1
             case snapshot.MEMBER:
                 self._missing_members -= 1
             case queue_snapshot.SHARD:
@@ -76,6 +83,8 @@ class StateCheck:
         """Raise ValueError if the chunks so far are not the whole state."""
         if self._missing_members or self._shard_position is not None:
             raise ValueError("it ends within a collection or a queue shard")
+        if self._missing_collections:
+            raise ValueError("it does not have one collection for each key that announces one")
         found = self.counts.keys, self._shards
         if found != self._announced:
             raise ValueError(f"it has announced {self._announced} keys and queue shards, and has {found}")

@@ -22,6 +22,7 @@ from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Reply, Wire
 from tests.harness.cluster.fake_network import CLUSTER, World, three_nodes
 from tests.harness.cluster.replicated_network import Trio, three_replicas
+from tests.snapshots import unpacked
 from tests.unit.backup.test_backup import MARK, READER, SETTINGS, SHARD, deliveries_of, one, run, run_flow
 
 pytestmark = pytest.mark.slow
@@ -163,8 +164,9 @@ def is_written(chunks: Iterable[Wire]) -> bool:
     return True
 
 
-def test_each_missing_or_repeated_item_fails_the_backup() -> None:
-    items = items_of_a_state()
+@pytest.mark.parametrize("form", [list, unpacked])
+def test_each_missing_or_repeated_item_fails_the_backup(form) -> None:
+    items = form(items_of_a_state())
     for place, item in enumerate(items):
         before, after = items[:place], items[place + 1 :]
         assert is_written([(0, before), (place, [item, *after])])
