@@ -197,4 +197,4 @@ def test_a_node_reports_the_ends_of_its_logs() -> None:
     execute(plane, set_(b"k"))
     reply = reply_to(plane, FetchLogEnds(b"", 0, 0, 0))
     assert isinstance(reply, LogEnds)
-    assert reply.ends == tuple((number, 1, 1 + (number == home(set_(b"k")))) for number in range(4))
+    assert reply.ends == tuple((number, 1, 2 + (number == home(set_(b"k")))) for number in range(4))

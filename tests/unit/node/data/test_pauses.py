@@ -17,7 +17,7 @@ KEYS = b"renewed", b"ephemeral", b"fixed"
 def node_with_leases(*, is_local):
     node = StoredNode()
     if is_local:
-        node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)
+        node.core.data.closed_store = ClosedStore(lambda client: False)
     assert node.ask(kv.set_command(b"renewed", pack_value(f"holder{RENEWED_CLAIM}"), ttl_ms=5_000))
     assert node.ask((SET_EPHEMERAL, b"ephemeral", b"\x01", 5_000, bytes(8), False))
     assert node.ask(kv.set_command(b"fixed", pack_value("holder"), ttl_ms=5_000))
