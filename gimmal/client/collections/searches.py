@@ -26,16 +26,18 @@ from gimmal.wire import limits, notes
 class Search:
     """The calls that search a list for one item. `level` returns that of the cluster, as far as the client knows.
 
-    `needs_client` says whether nodes may miss an equal item.
+    `needs_client` says whether nodes may miss an equal item, and `is_below_level` whether they do for any item.
     """
 
     def __init__(self, commands: Commands, values: Values, key: object, item: Any, level: Callable[[], int]) -> None:
         self._commands, self._values, self._key = commands, values, encode_key(key)
         self._sent = values.encode(item)
         self._pattern: notes.Pattern | None = None
+        self.is_below_level = False
         if notes.is_container(self._sent):
+            self.is_below_level = level() < lists.EQUAL_MODELS_LEVEL
             searched = values.as_searched(item, self._sent)
-            if level() >= lists.EQUAL_MODELS_LEVEL and notes.is_small(searched):
+            if not self.is_below_level and notes.is_small(searched):
                 self._sent = searched
             else:
                 self._pattern = notes.pattern_of(searched)
@@ -90,8 +92,14 @@ class Search:
         code, key, _, *arguments = command
         is_reverse = code == lists.REMOVE and arguments[0] < 0
         equal = [item for _, item in (yield from self._read_equal(is_reverse=is_reverse))]
-        equal += [item for one in earlier for item in _added_by(one) if self._matches(item)]
-        removed, counts, left = _removed_by(earlier), Counter[bytes](), _wanted_by(command)
+        seen, removed = Counter(equal), Counter[bytes]()
+        for write in earlier:  # in their order: a removal does not concern what is added after it
+            added = [item for item in _added_by(write) if self._matches(item)]
+            equal += added
+            seen.update(added)
+            for item, count in _removed_by([write]).items():
+                removed[item] = min(seen[item], removed[item] + count)
+        counts, left = Counter[bytes](), _wanted_by(command)
         for item in equal:
             removed[item] -= 1
             if removed[item] < 0 < left:

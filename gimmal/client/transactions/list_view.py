@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
 from gimmal.store import lists
+from gimmal.store.key_state import Keys
 from gimmal.types import Command
 
 Run: TypeAlias = range | tuple[bytes, ...]
@@ -20,9 +21,13 @@ def searched_by(commands: Iterable[Command]) -> list[bytes]:
 
 
 class ListView:
-    """The items as a sequence of runs. `stored_indexes` must have an item before a write or read searches for it."""
+    """The items as a sequence of runs. `stored_indexes` must have an item before a write or read searches for it.
 
-    def __init__(self, stored_length: int) -> None:
+    A search compares items as at the level of `keys`.
+    """
+
+    def __init__(self, stored_length: int, keys: Keys) -> None:
+        self._keys = keys
         self.stored_indexes: dict[bytes, list[int]] = {}
         self.fetched: tuple[int, Sequence[bytes]] = 0, ()  # the items that were read last, after the index of the first
         self._runs: list[Run] = [range(stored_length)]
@@ -44,7 +49,7 @@ class ListView:
     def indexes_of(self, item: bytes) -> list[int]:
         """Return the indexes of all equal items."""
         stored, found, first = self.stored_indexes[item], list[int](), 0
-        pattern = lists.pattern_for(item)
+        pattern = lists.pattern_for(item) if self._keys.level >= lists.EQUAL_MODELS_LEVEL else None
         matches = item.__eq__ if pattern is None else pattern.matches
         for run in self._runs:
             if isinstance(run, range):

@@ -10,6 +10,8 @@ import pytest
 from hypothesis import given, strategies as st
 from pydantic import BaseModel
 
+from gimmal import version
+from gimmal.client.transactions import view
 from gimmal.client.values.encoding import Values
 from gimmal.store import collection, lists, sorted_map
 from gimmal.store.engine import Engine
@@ -121,6 +123,28 @@ def test_no_equal_item_is_missed_at_any_level(any_db: SerialClient, way: str) ->
 
         change(db) if way == "call" else db.transact(change)
         assert (len(db.lpos("k", wanted, count=0)), db.llen("k")) == (left, 20 + bool(equal) - len(equal) + left)
+
+
+def test_a_pop_after_a_search_removes_the_item_that_it_returns(any_db: SerialClient, monkeypatch) -> None:
+    if lists.EQUAL_MODELS_LEVEL > version.FEATURE_LEVEL:  # a view has the highest level, whatever the cluster has
+        monkeypatch.setattr(view, "FEATURE_LEVEL", lists.EQUAL_MODELS_LEVEL)
+    any_db.rpush("k", Item(sku="rice"), Item(sku="tea"))
+
+    def change(tx: Any) -> Any:
+        tx.lpush("k", Item(sku="tea", quantity=1))
+        tx.lrem("k", 1, Item(sku="tea"))
+        return tx.lpop("k")
+
+    popped = any_db.transact(change)
+    assert sorted(item["sku"] for item in (popped, *any_db.lrange("k", 0, -1))) == ["rice", "tea"]
+
+
+def test_a_removal_does_not_hide_an_item_that_its_transaction_adds_later(any_db: SerialClient) -> None:
+    with any_db.transaction() as tx:
+        tx.lrem("k", 1, Item(sku="tea"))
+        tx.rpush("k", Item(sku="tea"))
+        tx.linsert("k", "BEFORE", Item(sku="tea", quantity=1), "new")
+    assert any_db.lpos("k", "new") == 0
 
 
 @pytest.mark.parametrize("item", [Item(sku="tea"), Wrapping(), [1, {"in": Item(sku="tea")}]])
