@@ -58,12 +58,11 @@ class Search:
         code, key, item, count = command
         total = yield from remove_all(self._commands, command)
         while self.needs_client and (not count or total < abs(count)):
-            before, writes = total, list[Command]()
-            with suppress(PermissionDenied):  # a client may be allowed only to write
-                writes = yield from self._for_equal_items((code, key, item, left_of(count, total)), ())
+            before = total
+            writes, were_read = yield from self._for_other_forms((code, key, item, left_of(count, total)))
             for write in writes:
                 total += yield from remove_all(self._commands, write)
-            if total - before >= sum(abs(wanted) for *_, wanted in writes):  # else others were faster
+            if not were_read or total - before >= sum(abs(wanted) for *_, wanted in writes):  # else others were faster
                 break
         return total
 
@@ -71,10 +70,19 @@ class Search:
         """Send an `insertion`, and return its result."""
         length: int = yield self._commands.one(command)
         if length < 0 and self.needs_client:
-            with suppress(PermissionDenied):
-                for write in (yield from self._for_equal_items(command, ())):
-                    length = yield self._commands.one(write)
+            writes, _ = yield from self._for_other_forms(command)
+            for write in writes:
+                length = yield self._commands.one(write)
         return length
+
+    def _for_other_forms(self, command: Command) -> Flow[tuple[list[Command], bool]]:
+        """Return `_for_equal_items`, and True. A client that may only write tries the form of 0.9.0, without notes."""
+        try:
+            return (yield from self._for_equal_items(command, ())), True
+        except PermissionDenied:
+            code, key, item, *arguments = command
+            plain = self._values.encode(self._values.decode(item))
+            return [] if plain == item else [(code, key, plain, *arguments)], False
 
     def as_steps(self, command: Command, earlier: Sequence[Command]) -> Flow[list[Command]]:
         """Return what a transaction sends for a write, after its `earlier` ones. It does not depend on these reads."""

@@ -5,12 +5,14 @@ from collections.abc import Iterator
 from functools import partial
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, strategies as st
 from pydantic import BaseModel
 
-from gimmal import version
+from gimmal import PermissionDenied, version
+from gimmal.client.collections import reads
 from gimmal.client.transactions import view
 from gimmal.client.values.encoding import Values
 from gimmal.store import collection, lists, sorted_map
@@ -145,6 +147,13 @@ def test_a_removal_does_not_hide_an_item_that_its_transaction_adds_later(any_db:
         tx.rpush("k", Item(sku="tea"))
         tx.linsert("k", "BEFORE", Item(sku="tea", quantity=1), "new")
     assert any_db.lpos("k", "new") == 0
+
+
+def test_a_client_that_may_not_read_finds_an_item_without_notes(any_db: SerialClient, monkeypatch) -> None:
+    any_db.rpush("k", plain(Item(sku="tea")))
+    monkeypatch.setattr(reads, "stored_items", Mock(side_effect=PermissionDenied("may only write")))
+    assert any_db.linsert("k", "AFTER", Item(sku="tea"), "new") == 2
+    assert [any_db.lrem("k", 2, Item(sku="tea")) for _ in range(2)] == [1, 0]
 
 
 @pytest.mark.parametrize("item", [Item(sku="tea"), Wrapping(), [1, {"in": Item(sku="tea")}]])
