@@ -28,6 +28,7 @@ from gimmal.store.positions import is_position
 from gimmal.store.sorted_map import SortedMap
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.notes import NOTE_BYTES, has_note
 
 HASH: Final = 1
 SET: Final = 2
@@ -174,7 +175,17 @@ class Collection:
     at any place of a page takes six times as long.
     """
 
-    __slots__ = ("_content_bytes", "_index", "_objects_bytes", "_packed", "checksum", "generation", "kind", "members")
+    __slots__ = (
+        "_content_bytes",
+        "_index",
+        "_objects_bytes",
+        "_packed",
+        "checksum",
+        "generation",
+        "kind",
+        "members",
+        "noted_count",
+    )
 
     def __init__(
         self, kind: int, generation: int, members: SortedMap, sums: tuple[int, int, int] | None = None
@@ -184,12 +195,18 @@ class Collection:
         self.members = members
         # The checksum depends on the members and their values only, not on the writes that led to them.
         self.checksum, self._content_bytes, self._objects_bytes = sums or (0, 0, 0)
+        self.noted_count = 0  # of the items of a list that have notes of unset fields: `gimmal.wire.notes`
         self._index: SortedMap | None = None
         self._packed = b""  # unless it has changed since
 
     def is_small(self) -> bool:
         """Return whether it can be packed."""
         return self.members.length <= SMALL_MEMBERS_MAX and self._content_bytes <= _SMALL_CONTENT_BYTES_MAX
+
+    @property
+    def content_bytes(self) -> int:
+        """The size of its members and values. Unlike `size_bytes`, it is the same in all releases."""
+        return self._content_bytes
 
     @property
     def size_bytes(self) -> int:
@@ -230,6 +247,7 @@ class Collection:
         """Return a copy, as `SortedMap.copy` does."""
         sums = self.checksum, self._content_bytes, self._objects_bytes
         copy = Collection(self.kind, generation, self.members.copy(), sums)
+        copy.noted_count = self.noted_count
         copy._index = None if self._index is None else self._index.copy()
         return copy
 
@@ -246,6 +264,8 @@ class Collection:
         names, values = unpack_tree(packed[_HEAD.size :])
         new = Collection(kind, generation, SortedMap(list(names), list(values)), (checksum, content_bytes, 0))
         new._packed = packed
+        if kind == LIST and NOTE_BYTES in packed:
+            new.noted_count = sum(map(has_note, values))
         return new
 
     def put(self, member: bytes, value: bytes) -> None:
@@ -277,6 +297,8 @@ class Collection:
     def _count(self, member: bytes, value: bytes, sign: int) -> None:
         self._packed = b""
         self._content_bytes += sign * (len(member) + len(value))
+        if self.kind == LIST and has_note(value):
+            self.noted_count += sign
         if self._objects_bytes:
             self._objects_bytes += sign * member_bytes(self.kind, member, value)
         # A CRC is linear: without the square, the sum could stay the same when two members exchange their values.

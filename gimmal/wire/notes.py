@@ -184,6 +184,11 @@ def is_container(value: bytes) -> bool:
     return bool(value) and value[0] in _CONTAINERS
 
 
+def has_note(value: bytes) -> bool:
+    """Return False if a stored value has no note."""
+    return is_container(value) and NOTE_BYTES in value
+
+
 def is_small(value: bytes) -> bool:
     """Return whether a value is within `PARTS_MAX`. A node searches for another one by its bytes alone."""
     return len(value) <= PARTS_MAX or not (

@@ -77,11 +77,11 @@ def ltrim(key: object, start: object, end: object) -> Command:
 
 def remove_all(commands: Commands, command: Command) -> Flow[int]:
     """Send a REMOVE until it has removed all its items, and return their number."""
-    code, key, item, count = command
+    code, key, item, count, *options = command
     total = 0
     while True:
         left = left_of(count, total)
-        work, removed = yield commands.one((code, key, item, left))
+        work, removed = yield commands.one((code, key, item, left, *options))
         total += int(removed)
         if work < limits.REMOVAL_WORK_MAX or removed == abs(left):
             return total

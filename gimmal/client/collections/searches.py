@@ -1,7 +1,7 @@
 """Searches a list for an item. Equal models are one item, although their bytes differ (`gimmal.wire.notes`).
 
-Nodes compare that way themselves, except below a feature level, and for an item with very many parts. They then find
-only the same bytes. If these are too few, the client reads the list, and names each form that it finds there.
+Nodes compare that way if the client asks. It cannot below a feature level, or for an item with very many parts. They
+then find only the same bytes. If these are too few, the client reads the list, and names each form that it finds there.
 """
 
 from collections import Counter
@@ -26,36 +26,38 @@ from gimmal.wire import limits, notes
 class Search:
     """The calls that search a list for one item. `level` returns that of the cluster, as far as the client knows.
 
-    `needs_client` says whether nodes may miss an equal item, and `is_below_level` whether they do for any item.
+    `needs_client` says whether nodes may miss an equal item.
     """
 
     def __init__(self, commands: Commands, values: Values, key: object, item: Any, level: Callable[[], int]) -> None:
         self._commands, self._values, self._key = commands, values, encode_key(key)
         self._sent = values.encode(item)
         self._pattern: notes.Pattern | None = None
-        self.is_below_level = False
+        self._ignores_notes = False
         if notes.is_container(self._sent):
-            self.is_below_level = level() < lists.EQUAL_MODELS_LEVEL
             searched = values.as_searched(item, self._sent)
-            if not self.is_below_level and notes.is_small(searched):
-                self._sent = searched
+            if level() >= lists.IGNORES_NOTES.level and notes.is_small(searched):
+                self._sent, self._ignores_notes = searched, True
             else:
                 self._pattern = notes.pattern_of(searched)
         self.needs_client = self._pattern is not None
+
+    def _asking(self, command: Command) -> Command:
+        return lists.IGNORES_NOTES.added_to(command, value=True) if self._ignores_notes else command
 
     # -- writes -------------------------------------------------------------------------------------------------
 
     def removal(self, count: object) -> Command:
         """Return the write that removes equal items."""
-        return lists.REMOVE, self._key, self._sent, integer("count", count)
+        return self._asking((lists.REMOVE, self._key, self._sent, integer("count", count)))
 
     def insertion(self, where: object, item: Any) -> Command:
         """Return the write that adds an item beside the first equal one."""
-        return insertion(self._key, self._sent, self._values.encode(item), where)
+        return self._asking(insertion(self._key, self._sent, self._values.encode(item), where))
 
     def remove(self, command: Command) -> Flow[int]:
         """Send a `removal`, and return the number of removed items."""
-        code, key, item, count = command
+        code, key, item, count, *_ = command
         total = yield from remove_all(self._commands, command)
         while self.needs_client and (not count or total < abs(count)):
             before = total
@@ -137,7 +139,7 @@ class Search:
         while limit := min(wanted - len(found), limits.MEMBERS_MAX):
             skipped = abs(first) - 1 + len(found)
             find = lists.find_command(self._key, self._sent, skipped=skipped, limit=limit, is_reverse=first < 0)
-            length, indexes = yield self._commands.one(find)
+            length, indexes = yield self._commands.one(self._asking(find))
             near = [index for index in indexes if (length - 1 - index if first < 0 else index) < within]
             found += near
             if len(near) < limit:
@@ -172,7 +174,7 @@ def _removed_by(writes: Sequence[Command]) -> Counter[bytes]:
     removed = Counter[bytes]()
     for write in writes:
         if write[0] == lists.REMOVE:
-            _, _, item, _ = write
+            _, _, item, *_ = write
             removed[item] += _wanted_by(write)
     return removed
 

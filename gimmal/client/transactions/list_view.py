@@ -5,7 +5,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
 from gimmal.store import lists
-from gimmal.store.key_state import Keys
 from gimmal.types import Command
 
 Run: TypeAlias = range | tuple[bytes, ...]
@@ -14,21 +13,20 @@ Run: TypeAlias = range | tuple[bytes, ...]
 WRITES: Final = frozenset([lists.PUSH, lists.INSERT, lists.REPLACE, lists.REMOVE, lists.TRIM])
 
 
-def searched_by(commands: Iterable[Command]) -> list[bytes]:
-    """Return the items that writes search for."""
-    searches = [command for command in commands if command[0] in (lists.INSERT, lists.REMOVE)]
-    return [item for _code, _key, item, *_ in searches]
+Searched: TypeAlias = tuple[bytes, bool]
+"""The result of `lists.searched_by`."""
+
+
+def searched_by(commands: Iterable[Command]) -> list[Searched]:
+    """Return what writes search for."""
+    return [lists.searched_by(command) for command in commands if command[0] in lists.SEARCHING]
 
 
 class ListView:
-    """The items as a sequence of runs. `stored_indexes` must have an item before a write or read searches for it.
+    """The items as a sequence of runs. `stored_indexes` must have an item before a write or read searches for it."""
 
-    A search compares items as at the level of `keys`.
-    """
-
-    def __init__(self, stored_length: int, keys: Keys) -> None:
-        self._keys = keys
-        self.stored_indexes: dict[bytes, list[int]] = {}
+    def __init__(self, stored_length: int) -> None:
+        self.stored_indexes: dict[Searched, list[int]] = {}
         self.fetched: tuple[int, Sequence[bytes]] = 0, ()  # the items that were read last, after the index of the first
         self._runs: list[Run] = [range(stored_length)]
 
@@ -46,10 +44,11 @@ class ListView:
             start, stop = start - len(run), stop - len(run)
         return found
 
-    def indexes_of(self, item: bytes) -> list[int]:
+    def indexes_of(self, searched: Searched) -> list[int]:
         """Return the indexes of all equal items."""
-        stored, found, first = self.stored_indexes[item], list[int](), 0
-        pattern = lists.pattern_for(item) if self._keys.level >= lists.EQUAL_MODELS_LEVEL else None
+        stored, found, first = self.stored_indexes[searched], list[int](), 0
+        item, ignores_notes = searched
+        pattern = lists.pattern_for(item) if ignores_notes else None
         matches = item.__eq__ if pattern is None else pattern.matches
         for run in self._runs:
             if isinstance(run, range):
@@ -82,12 +81,12 @@ class ListView:
             self._replace(index % length, index % length + 1, item)
             return None
         if code == lists.INSERT:
-            pivot, item, is_after = arguments
-            for index in self.indexes_of(pivot)[:1]:
+            _pivot, item, is_after, *_ = arguments
+            for index in self.indexes_of(lists.searched_by(command))[:1]:
                 self._replace(index + is_after, index + is_after, item)
             return self.length if self.length > length else -1
-        item, count = arguments
-        indexes = self.indexes_of(item)
+        _item, count, *_ = arguments
+        indexes = self.indexes_of(lists.searched_by(command))
         self._remove(indexes[count:] if count < 0 else indexes[: count or None])
         return 0, length - self.length
 

@@ -34,7 +34,7 @@ def _finds_more_models(difference: Difference) -> bool:
     old_size, new_size = (sum(map(int, re.findall(r"list of (\d+)", one))) for one in (old, new))
     return (
         difference.program.kind in ("Item", "Order")
-        and (difference.client == "new" or difference.setup.level >= 10)
+        and difference.client == "new"
         and (new_size == old_size or ("linsert" if new_size > old_size else "lrem") in call)
         and all(new.count(nothing) <= old.count(nothing) for nothing in ("None", "[]"))
     )

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given, strategies as st
 from pydantic import BaseModel
 
-from gimmal import PermissionDenied, version
+from gimmal import PermissionDenied, TooLarge
 from gimmal.client.collections import reads
-from gimmal.client.transactions import view
 from gimmal.client.values.encoding import Values
 from gimmal.store import collection, lists, sorted_map
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import SET_LEVEL
 from gimmal.wire import limits, notes
 from gimmal.wire.codec import pack_value
 from tests.harness.cluster.serial_cluster import SerialClient, SerialCluster
@@ -59,7 +59,7 @@ def db() -> SerialClient:
 @pytest.fixture(params=["by nodes", "by the client"])
 def any_db(db: SerialClient, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> SerialClient:
     if request.param == "by the client":
-        monkeypatch.setattr(lists, "EQUAL_MODELS_LEVEL", 99)
+        monkeypatch.setattr(lists.IGNORES_NOTES, "level", 99)
         monkeypatch.setattr(limits, "SNAPSHOT_MEMBERS_MAX", 7)
     return db
 
@@ -127,9 +127,7 @@ def test_no_equal_item_is_missed_at_any_level(any_db: SerialClient, way: str) ->
         assert (len(db.lpos("k", wanted, count=0)), db.llen("k")) == (left, 20 + bool(equal) - len(equal) + left)
 
 
-def test_a_pop_after_a_search_removes_the_item_that_it_returns(any_db: SerialClient, monkeypatch) -> None:
-    if lists.EQUAL_MODELS_LEVEL > version.FEATURE_LEVEL:  # a view has the highest level, whatever the cluster has
-        monkeypatch.setattr(view, "FEATURE_LEVEL", lists.EQUAL_MODELS_LEVEL)
+def test_a_pop_after_a_search_removes_the_item_that_it_returns(any_db: SerialClient) -> None:
     any_db.rpush("k", Item(sku="rice"), Item(sku="tea"))
 
     def change(tx: Any) -> Any:
@@ -193,11 +191,14 @@ def test_an_item_with_too_many_parts_for_a_node_is_found(db: SerialClient) -> No
     assert db.lrem("k", 0, Item(sku="tea", options=options, quantity=1)) == 2
 
 
-def test_a_stored_removal_keeps_its_effect() -> None:
+def test_a_stored_removal_and_that_of_an_earlier_client_keep_their_effect() -> None:
+    """The transactions of such a client predict a search by bytes."""
     engine, encode = Engine(Footprint()), Values().encode
+    engine.apply(1, (1, 1, 0, 0, 0, (SET_LEVEL, lists.IGNORES_NOTES.level)))
     engine.apply(1, (1, 1, 0, 0, 0, lists.push_command(b"k", [encode(Item(sku="tea"))], is_right=True)))
     removal = lists.REMOVE, b"k", encode(Item(sku="tea", quantity=1)), 0
     assert engine.apply(2, (1, 1, 0, 0, 0, removal)) == (0, 0)
+    assert engine.apply(3, (1, 1, 0, 0, 0, lists.IGNORES_NOTES.added_to(removal, value=True))) == (1, 1)
 
 
 _PIECES = st.sampled_from(
@@ -213,3 +214,20 @@ def test_any_bytes_without_notes_match_only_themselves(searched: bytes, stored: 
         if (pattern := lists.pattern_for(one)) is not None and pattern.matches(stored):
             assert pattern.may_be_in(stored)
             assert one == stored or notes.NOTE_BYTES in one + stored
+
+
+def test_a_transaction_scans_only_so_much_for_models_and_any_amount_for_plain_items(db, monkeypatch) -> None:
+    def remove(items: list[Any]) -> None:
+        with db.transaction() as tx:
+            for item in items:
+                tx.lrem("k", 1, item)
+
+    monkeypatch.setattr(limits, "SEARCHED_BYTES_MAX", 10_000)
+    models, dicts = [Item(sku=str(number)) for number in range(100)], [{"id": number} for number in range(100)]
+    db.rpush("k", *dicts, *models)
+    with pytest.raises(TooLarge, match="several transactions"):
+        remove(models[:20])
+    for model in models:
+        remove([model])
+    remove(dicts)  # the list has no notes any more
+    assert not db.exists("k")
