@@ -55,7 +55,7 @@ LIMITS = {
     "wire.limits.REMOVAL_WORK_MAX": 6,
     "wire.limits.REPLAYED_MAX": 3,
     "wire.limits.SCHEDULES_MAX": 2,
-    "wire.limits.SEARCHED_BYTES_MAX": 200,
+    "wire.limits.SEARCHED_BYTES_MAX": 1_000,
     "wire.limits.SESSIONS_MAX": 3,
     "wire.limits.SESSION_REPLIES_MAX": 6,
     "wire.limits.SESSION_REPLY_BYTES_MAX": 100,

@@ -20,7 +20,7 @@ from gimmal.client.local.sharing import offering_records
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.store import keys as kv
 from gimmal.store.cache import SET_CACHE
-from gimmal.store.transactions.commands import PREPARE
+from gimmal.store.transactions.commands import ID_BYTES, PREPARE, prepare_command
 from gimmal.system.shared_memory import CAN_SHARE_MEMORY
 from gimmal.system.shared_records import ABSENT
 from gimmal.wire.commands import COMMANDS, Spec
@@ -28,7 +28,7 @@ from gimmal.wire.messages import Request
 from tests.examples import KEYS, SHARD, command_of, name_of, specs
 from tests.harness.cluster.data_planes import CLUSTER, ONE, TWO_NODES, DataPlanes
 from tests.harness.cluster.plane_turns import new_plane
-from tests.unit.test_conformance import OF_KEYS, Target, naming
+from tests.unit.test_conformance import HOME, OF_KEYS, Target, naming
 
 pytestmark = pytest.mark.skipif(not CAN_SHARE_MEMORY, reason="this system shares no memory")
 
@@ -110,6 +110,9 @@ def check_row(spec: Spec, reader: subprocess.Popen[str], seed: int, *, is_follow
         store.send((kv.GET_MANY, keys))
         assert None not in store.find([*KEYS, SHARD + b"present"])
         directed = [command for command in store.directed if command[0] == spec.code]
+        if spec.code == PREPARE:  # few random ones succeed
+            steps = (kv.set_command(KEYS[0], ONE),)
+            directed.append(prepare_command(rng.randbytes(ID_BYTES), steps, coordinator=HOME, hold_ms=1_000))
         must_change, before = spec in OF_KEYS, store.state_of(keys)
         for _ in range(2_000 if must_change else 100 if is_on_keys else 5):
             command = directed.pop() if directed else command_of(spec, rng, store.known)
