@@ -298,7 +298,7 @@ def test_close_releases_only_its_own_renewed_locks(gimmal_cluster, db, gimmal_pr
 @pytest.mark.slow
 def test_close_releases_a_lock_before_its_local_store_exits(tmp_path, connect):
     for _ in range(2):
-        client, run = connect(f"gimmal://{tmp_path}", timeout=60)
+        client, run = connect(tmp_path.as_uri().replace("file:", "gimmal:"), timeout=60)
         assert run(client.lock("one instance").acquire(timeout=0))
         run(client.close())
 
